@@ -8,10 +8,10 @@
 //! 2. It splits off the keys with longer requests, and opens them again. Each of them starts over
 //!    when its last request ends.
 //! 3. It tells sockets and other interruptible work to end.
-//! 4. The application stores the keys. Those that it keeps back open again, and are retried.
+//! 4. The application evicts the keys. Those that it keeps back open again, and are retried.
 //! 5. The keys are sealed, and the session gives its consent (`session::departures`).
 //!
-//! At the time limit, a move for balance is declined. A drain cuts the work and stores the keys
+//! At the time limit, a move for balance is declined. A drain cuts the work and evicts the keys
 //! instead, and declines only if that fails.
 //!
 //! During the trial of a reload (`canary`), only some keys may begin these steps. A range with a
@@ -32,17 +32,17 @@ use crate::model::work_report::{NAMED_KEYS_MAX, PendingWork, StayReason, Staying
 use crate::owner::finishing::piece::{Piece, Stage};
 use crate::owner::finishing::work_table::{Work, WorkTable};
 
-pub use crate::owner::finishing::piece::StoreId;
+pub use crate::owner::finishing::piece::EvictionId;
 pub use crate::owner::finishing::sticky_keys::{OwnerHealth, StickyKeys, StickyLimits};
 pub use crate::owner::finishing::work_table::WorkId;
 
 /// The most slices, and the most single keys, that are closed at a time. So a drain goes at the
-/// pace of the store, and the other keys are served meanwhile.
+/// pace of the evictions, and the other keys are served meanwhile.
 pub(crate) const CLOSED_SLICES_MAX: usize = 8;
 const CLOSED_KEYS_MAX: usize = 64;
 /// The most keys that are split off as pieces of their own. Each adds two slices to the job.
 const SPLIT_KEYS_MAX: usize = 1_000;
-/// If more keys of one piece fail, the store is at fault and not the keys.
+/// If more keys of one piece fail, the application is at fault and not the keys.
 const FAILED_KEYS_MAX: usize = 8;
 /// The longest that keys wait for the work on another key.
 const NEIGHBOUR_TIMEOUT: Duration = Duration::from_millis(500);
@@ -50,23 +50,23 @@ const NEIGHBOUR_TIMEOUT: Duration = Duration::from_millis(500);
 const OWN_WORK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time between two closings of a key whose requests overlap.
 const WINDOW_EVERY: Duration = Duration::from_secs(30);
-/// While the store fails, only one piece in this time may close its sockets.
+/// While evictions fail, only one piece in this time may close its sockets.
 const TRIAL_EVERY: Duration = Duration::from_secs(5);
 
 /// An action for the shell.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FinishAction {
-    /// Let the application store these ranges, and call [`Finisher::stored`].
-    Store(StoreId, Vec<Slice>),
+    /// Let the application evict these ranges, and call [`Finisher::evicted`].
+    Evict(EvictionId, Vec<Slice>),
     /// These ranges of the hand-offs of a generation are sealed.
     Seal(Generation, Vec<Slice>),
     /// This range should stay.
     Decline(Generation, Slice),
 }
 
-/// The result of a store that has not failed as a whole.
+/// The result of an eviction that has not failed as a whole.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StoreOutcome {
+pub struct EvictionOutcome {
     /// The keys that the application has kept back.
     pub staying: Vec<StayingKey>,
     /// The first key for which it had no time or memory left: see [`Finisher::postpone`].
@@ -76,8 +76,8 @@ pub struct StoreOutcome {
 /// How the state of an owner's keys reaches their next owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StatePath {
-    /// The application stores it, before or during the release.
-    Store,
+    /// The application saves it when it evicts the keys, before or during the release.
+    Eviction,
     /// The next owner pulls it for a fixed slice, so no slice is divided.
     Transfer,
     /// The application carries it there before the seal, so no key is sealed without that.
@@ -110,12 +110,12 @@ pub struct Finisher {
     pub sticky: StickyKeys,
     work: WorkTable,
     pieces: Vec<Piece>,
-    /// The pending calls that store keys. Their keys stay closed even if their hand-off ends.
-    stores: BTreeMap<StoreId, (Generation, Vec<Slice>)>,
-    last_store: StoreId,
+    /// The pending calls that evict keys. Their keys stay closed even if their hand-off ends.
+    evictions: BTreeMap<EvictionId, (Generation, Vec<Slice>)>,
+    last_eviction: EvictionId,
     /// The sealed ranges, each with the generation of its hand-off.
     sealed: Vec<(Slice, Generation)>,
-    /// The time of the next attempt that may close sockets, while the store fails.
+    /// The time of the next attempt that may close sockets, while evictions fail.
     next_trial: Option<Time>,
     /// The ranges that take no work, in order. This is derived from the rest.
     closed: Vec<ClosedRange>,
@@ -144,8 +144,8 @@ impl Finisher {
             sticky: StickyKeys::default(),
             work: WorkTable::default(),
             pieces: Vec::new(),
-            stores: BTreeMap::new(),
-            last_store: StoreId::default(),
+            evictions: BTreeMap::new(),
+            last_eviction: EvictionId::default(),
             sealed: Vec::new(),
             next_trial: None,
             closed: Vec::new(),
@@ -243,25 +243,25 @@ impl Finisher {
         self.canary_keys = keys;
     }
 
-    /// Takes the keys from `rest` on out of a store, because it had too much to do. They open
-    /// again, as pieces of a size that it can manage. Call this before [`Self::stored`].
-    pub fn postpone(&mut self, now: Time, id: StoreId, rest: SliceKey) {
-        if let Some(piece) = self.pieces.iter_mut().find(|it| it.stage == Stage::Storing(id)) {
+    /// Takes the keys from `rest` on out of an eviction, because it had too much to do. They open
+    /// again, as pieces of a size that it can manage. Call this before [`Self::evicted`].
+    pub fn postpone(&mut self, now: Time, id: EvictionId, rest: SliceKey) {
+        if let Some(piece) = self.pieces.iter_mut().find(|it| it.stage == Stage::Evicting(id)) {
             let mut parts = piece.split_rest(now, rest);
             self.pieces.append(&mut parts);
         }
     }
 
-    /// Takes the result of a store: the keys that the application has kept back.
-    pub fn stored(
+    /// Takes the result of an eviction: the keys that the application has kept back.
+    pub fn evicted(
         &mut self,
         now: Time,
-        id: StoreId,
+        id: EvictionId,
         mut staying: Vec<StayingKey>,
         out: &mut Vec<FinishAction>,
     ) {
-        self.stores.remove(&id);
-        let Some(index) = self.pieces.iter().position(|it| it.stage == Stage::Storing(id)) else {
+        self.evictions.remove(&id);
+        let Some(index) = self.pieces.iter().position(|it| it.stage == Stage::Evicting(id)) else {
             return;
         };
         let piece = &mut self.pieces[index];
@@ -273,7 +273,7 @@ impl Finisher {
         if failed > 0 {
             self.next_trial.get_or_insert(now + TRIAL_EVERY);
         } else if piece.had_sockets || !piece.staying.is_empty() {
-            // Other pieces may have no state, so their success says nothing about the store.
+            // Other pieces may have no state, so their success says nothing about the fault.
             self.next_trial = None;
         }
 
@@ -291,11 +291,11 @@ impl Finisher {
         }
     }
 
-    /// Records that a store has failed as a whole.
-    pub fn store_failed(&mut self, now: Time, id: StoreId) {
-        self.stores.remove(&id);
+    /// Records that an eviction has failed as a whole.
+    pub fn eviction_failed(&mut self, now: Time, id: EvictionId) {
+        self.evictions.remove(&id);
         self.next_trial.get_or_insert(now + TRIAL_EVERY);
-        for piece in self.pieces.iter_mut().filter(|it| it.stage == Stage::Storing(id)) {
+        for piece in self.pieces.iter_mut().filter(|it| it.stage == Stage::Evicting(id)) {
             // The application named no keys, so report the piece's first key instead.
             let key = piece.ranges[0].first();
             piece.staying = vec![StayingKey { key, text: None, reason: StayReason::Unstored }];
@@ -401,7 +401,7 @@ impl Finisher {
             Stage::Open => self.try_close(now, index),
             Stage::Closing { timeout } => self.await_lasting_work(now, index, timeout),
             Stage::Ending { until } => self.await_all_work(now, index, until <= now, out),
-            Stage::Storing(_) => false,
+            Stage::Evicting(_) => false,
         }
     }
 
@@ -514,10 +514,10 @@ impl Finisher {
         let is_split = self.split_off(index, &in_use, |key| key.stage = ending);
         let piece = &mut self.pieces[index];
         if is_split {
-            self.last_store.0 += 1;
-            piece.stage = Stage::Storing(self.last_store);
-            self.stores.insert(self.last_store, (piece.began, piece.ranges.clone()));
-            out.push(FinishAction::Store(self.last_store, piece.ranges.clone()));
+            self.last_eviction.0 += 1;
+            piece.stage = Stage::Evicting(self.last_eviction);
+            self.evictions.insert(self.last_eviction, (piece.began, piece.ranges.clone()));
+            out.push(FinishAction::Evict(self.last_eviction, piece.ranges.clone()));
         } else if piece.is_cut && self.deadline.is_some() && self.state_path != StatePath::Carry {
             // The keys cannot stay, and their release gives the work one more lease.
             self.seal(index, out);
@@ -553,11 +553,11 @@ impl Finisher {
             it.stage != Stage::Open && !it.ranges.is_empty() && it.only_key().is_some() == is_key
         };
         let max_closed = if is_key { CLOSED_KEYS_MAX } else { CLOSED_SLICES_MAX };
-        // The store of an earlier hand-off may still run.
+        // The eviction for an earlier hand-off may still run.
         let is_apart =
             |(_, ranges): &(_, Vec<Slice>)| intersection(ranges, &piece.ranges).is_empty();
         self.pieces.iter().filter(counts_to_limit).take(max_closed).count() < max_closed
-            && self.stores.values().all(is_apart)
+            && self.evictions.values().all(is_apart)
     }
 
     fn seal(&mut self, index: usize, out: &mut Vec<FinishAction>) {
@@ -571,7 +571,7 @@ impl Finisher {
         let mut closed = Vec::new();
         for piece in &self.pieces {
             let demand = match piece.stage {
-                Stage::Open | Stage::Storing(_) => continue,
+                Stage::Open | Stage::Evicting(_) => continue,
                 Stage::Closing { .. } => Demand::Wait,
                 Stage::Ending { .. } if piece.is_cut => Demand::Cut,
                 Stage::Ending { .. } => Demand::End,
@@ -579,7 +579,7 @@ impl Finisher {
             let began = piece.began;
             closed.extend(piece.ranges.iter().map(|&range| ClosedRange { range, began, demand }));
         }
-        for (began, ranges) in self.stores.values() {
+        for (began, ranges) in self.evictions.values() {
             let demand = Demand::End;
             closed.extend(ranges.iter().map(|&range| ClosedRange { range, began: *began, demand }));
         }

@@ -87,8 +87,8 @@ pub enum KeyLimit {
 /// Where a key's state is after the application has evicted it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StateHome {
-    /// The application saves it in storage of its own.
-    Storage,
+    /// The application has saved it by itself, in a place that the table does not know.
+    SelfSaved,
     /// Memory has the only copy, so the state is lost unless a move has carried it.
     Memory,
     /// The table has it saved in the job's store. Moves still carry it, so that a new version of
@@ -234,7 +234,7 @@ impl<S: Clone> KeyTable<S> {
         match self.home {
             StateHome::Store => self.void_unused_copies(),
             StateHome::Memory => self.probe_all(),
-            StateHome::Storage => {}
+            StateHome::SelfSaved => {}
         }
     }
 
@@ -262,7 +262,7 @@ impl<S: Clone> KeyTable<S> {
     /// Counts the keys that a crash may lose. The leader reports them if the session is lost.
     pub fn keys_at_risk(&self) -> usize {
         match self.home {
-            StateHome::Storage | StateHome::Memory => self.loaded_keys() + self.copies.len(),
+            StateHome::SelfSaved | StateHome::Memory => self.loaded_keys() + self.copies.len(),
             StateHome::Store => {
                 self.keys.values().filter(|it| it.has_state() && it.is_adopted()).count()
             }

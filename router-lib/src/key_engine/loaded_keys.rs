@@ -1,10 +1,10 @@
 //! The table behind its lock, and the loop that tells the application to evict keys.
 //!
 //! In a planned move the slicelet closes the keys, waits for their requests, and calls
-//! [`LoadedKeys::store`]. Keys that the application keeps then stay. Two cases have no such time:
+//! [`LoadedKeys::evict`]. Keys that the application keeps then stay. Two cases have no such time:
 //!
-//! * A release that this task was not asked for, because an assigner or the next task is of an
-//!   earlier version. It has one lease.
+//! * A release that this task was not asked for, as when the next task has no `finish_within`. It
+//!   has one lease.
 //! * Pressure on all keys.
 //!
 //! Then each key is evicted as soon as it has no users, with retries while the task has it.
@@ -40,7 +40,7 @@ const SWEEP_EVERY: Duration = Duration::from_millis(250);
 const BATCH_DELAY: Duration = Duration::from_millis(5);
 /// The most calls at once. Further keys wait for the next call.
 const CALLS_MAX: usize = 64;
-/// How long the last release waits for an application that stores no further key, once the time for
+/// How long the last release waits for an application that evicts no further key, once the time for
 /// responses is over. The agent gives its server as long to stop.
 const LAST_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time between two counts of the keys in the last release.
@@ -288,11 +288,11 @@ impl LoadedKeys {
     }
 
     /// Tells the application once to evict closed ranges, and returns the keys that it has kept.
-    pub(super) async fn store(&self, ranges: &[Slice]) -> Vec<StayingKey> {
+    pub(super) async fn evict(&self, ranges: &[Slice]) -> Vec<StayingKey> {
         let Some(first) = ranges.first() else { return Vec::new() };
         self.unload(ranges, UnloadReason::Moved);
         self.until(|table| {
-            !ranges.iter().any(|range| table.is_storing(*range))
+            !ranges.iter().any(|range| table.is_evicting(*range))
                 || self.status.right_to(first.first()) == KeyRight::Gone
                 || self.is_given_up()
         })
@@ -302,8 +302,8 @@ impl LoadedKeys {
         }
 
         let table = lock(&self.table);
-        let unstored = ranges.iter().flat_map(|range| table.unstored(*range));
-        unstored.map(|(key, reason)| self.staying(key, reason)).collect()
+        let kept = ranges.iter().flat_map(|range| table.unevicted(*range));
+        kept.map(|(key, reason)| self.staying(key, reason)).collect()
     }
 
     /// Describes a key that cannot move, for operators.
@@ -312,12 +312,12 @@ impl LoadedKeys {
         StayingKey { key: key.hash, text, reason }
     }
 
-    /// Waits until the application has stored the keys of a slice, or until its release is over.
+    /// Waits until the application has evicted the keys of a slice, or until its release is over.
     pub(super) async fn release(&self, slice: Slice) {
         self.with(|table, _| table.note_released(slice));
         self.has_work.notify_one();
         self.until(|table| {
-            table.unstored(slice).next().is_none()
+            table.unevicted(slice).next().is_none()
                 || self.status.right_to(slice.first()) != KeyRight::Releasing
                 || self.is_given_up()
         })
@@ -330,12 +330,12 @@ impl LoadedKeys {
         self.change(|table, _| slices.iter().for_each(|slice| table.remove(*slice, is_exclusive)));
     }
 
-    /// Waits until no key is left that the application may store, or until it makes no progress.
-    pub(super) async fn until_all_stored(&self, cut_at: Instant) {
+    /// Waits until no key is left that the application may evict, or until it makes no progress.
+    pub(super) async fn until_all_evicted(&self, cut_at: Instant) {
         let mut fewest = usize::MAX;
         let mut progress_at = Instant::now();
         loop {
-            let left = lock(&self.table).storable(|key| self.status.right_to(key));
+            let left = lock(&self.table).evictable(|key| self.status.right_to(key));
             if left == 0 || self.is_given_up() {
                 return;
             }
@@ -343,7 +343,7 @@ impl LoadedKeys {
                 fewest = left;
                 progress_at = Instant::now();
             } else if progress_at.max(cut_at).elapsed() >= LAST_RELEASE_TIMEOUT {
-                warn!(waited = ?LAST_RELEASE_TIMEOUT, "Hook stores no more keys; ending the session anyway");
+                warn!(waited = ?LAST_RELEASE_TIMEOUT, "Hook evicts no more keys; ending the session anyway");
                 return;
             }
             sleep(COUNT_EVERY).await;
@@ -370,7 +370,7 @@ impl LoadedKeys {
             while calls.len() < CALLS_MAX
                 && let Some(call) = self.next_call()
             {
-                calls.spawn(Arc::clone(self).evict(call));
+                calls.spawn(Arc::clone(self).make_call(call));
             }
             self.changed.notify_waiters();
             sleep(BATCH_DELAY).await;
@@ -410,7 +410,7 @@ impl LoadedKeys {
         self.with(|table, now| table.next_call(now, |key| self.status.right_to(key)))
     }
 
-    async fn evict(self: Arc<Self>, call: UnloadCall) {
+    async fn make_call(self: Arc<Self>, call: UnloadCall) {
         let UnloadCall { reason, keys } = &call;
         debug!(?reason, keys = keys.len(), "Calling the hook");
         let busy = self.application.evict(*reason, keys).await;

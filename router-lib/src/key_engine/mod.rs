@@ -77,7 +77,7 @@ impl KeyEngine {
         let home = match &carry {
             Some(CarryConfig { store: Some(_), .. }) => StateHome::Store,
             Some(_) => StateHome::Memory,
-            None => StateHome::Storage,
+            None => StateHome::SelfSaved,
         };
         let keys = Arc::new(LoadedKeys::new(
             application,
@@ -101,7 +101,7 @@ impl KeyEngine {
         let builder = builder
             // State outlasts an outage of the assigners.
             .keep_memory()
-            .on_finish(move |ranges| Ok(finish_runtime.block_on(finish_keys.store(ranges))))
+            .on_finish(move |ranges| Ok(finish_runtime.block_on(finish_keys.evict(ranges))))
             .on_release(move |slice| release_runtime.block_on(release_keys.release(slice)))
             .on_removed(move |slices| remove_keys.remove(slices));
         match &self.carrier {
@@ -159,10 +159,10 @@ impl KeyEngine {
         self.keys.until(|table| table.has_no_room_for(key, before)).await;
     }
 
-    /// Lets the application store the keys that no other task has taken, and counts the rest as
+    /// Lets the application evict the keys that no other task has taken, and counts the rest as
     /// lost. Call this after [`TaskStatus::finish_requests`], while the session lasts.
-    pub async fn store_rest(&self, cut_at: Instant) {
-        self.keys.until_all_stored(cut_at).await;
+    pub async fn evict_rest(&self, cut_at: Instant) {
+        self.keys.until_all_evicted(cut_at).await;
         self.lose_all();
     }
 

@@ -45,7 +45,7 @@ impl KeyUse {
     /// Waits until it is. The store may be away for any time, so the caller needs a timeout.
     pub(super) async fn load(&self, token: Generation) -> Result<(), CopyVoid> {
         let is_done = |table: &mut Table| finished(table.load(self.key(), token));
-        self.keys.until_stored(self.key(), is_done).await
+        self.keys.ask_after_each_chain(self.key(), is_done).await
     }
 
     /// Records a change. Call this under the lock of the key's state, so that no export can come
@@ -146,17 +146,21 @@ impl LoadedKeys {
     async fn flush(&self, key: &NamedKey) -> FlushStatus {
         let is_done =
             |table: &mut Table| Some(table.flush(key)).filter(|it| *it != FlushStatus::Pending);
-        let status = timeout(CALL_TIMEOUT, self.until_stored(key, is_done)).await;
+        let status = timeout(CALL_TIMEOUT, self.ask_after_each_chain(key, is_done)).await;
         self.with(|table, _| table.end_flush(key));
         status.unwrap_or(FlushStatus::Pending)
     }
 
     async fn until_saved(&self, key: &NamedKey, ticket: Ticket) -> Result<(), CopyVoid> {
-        self.until_stored(key, |table| finished(table.has_saved(key, ticket))).await
+        self.ask_after_each_chain(key, |table| finished(table.has_saved(key, ticket))).await
     }
 
     /// Asks the table after each chain of a key, until it has a result.
-    async fn until_stored<R>(&self, key: &NamedKey, ask: impl Fn(&mut Table) -> Option<R>) -> R {
+    async fn ask_after_each_chain<R>(
+        &self,
+        key: &NamedKey,
+        ask: impl Fn(&mut Table) -> Option<R>,
+    ) -> R {
         loop {
             let chain_ended = pin!(self.chain_ends(key).notified());
             // The key may also be lost.

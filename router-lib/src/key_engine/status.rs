@@ -219,14 +219,14 @@ impl TaskStatus {
                 lease.map_or(Pressure::None, |it| Pressure::of_lease(it.left, it.length));
 
             // The keys of a task that stops are leaving anyway, so without a leader it uses the
-            // rest of its lease to store them. If it carries state, only a leader can save that.
+            // rest of its lease to evict them. If it carries state, only a leader can save that.
             let is_alone = slicelet.is_some_and(|it| matches!(it.state(), State::Alone { .. }));
             if before.is_stopping && is_alone && lease.is_some() && !carries {
                 pressure = pressure.max(Pressure::Close);
             }
             if before.lease == Pressure::None && pressure != Pressure::None && !carries {
                 warn!(
-                    "No leader renews the lease, so the server stores its keys while it still may"
+                    "No leader renews the lease, so the server evicts its keys while it still may"
                 );
             }
             self.change(|conditions| conditions.lease = pressure);

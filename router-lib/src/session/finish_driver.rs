@@ -1,4 +1,4 @@
-//! Drives the task's finisher: runs the application's stores, and tells the session which keys
+//! Drives the task's finisher: lets the application evict keys, and tells the session which keys
 //! are sealed.
 //!
 //! If the task transfers state, its consent also protects that state. It declines a move whose bulk
@@ -14,7 +14,7 @@ use mandoline_core::model::generation::Generation;
 use mandoline_core::model::hand_off::HandOffId;
 use mandoline_core::model::slice::{Slice, union};
 use mandoline_core::model::task::TaskPhase;
-use mandoline_core::owner::finishing::{FinishAction, StoreId, StoreOutcome};
+use mandoline_core::owner::finishing::{EvictionId, EvictionOutcome, FinishAction};
 use mandoline_core::session::{SessionEvent, TaskSession};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
@@ -34,17 +34,17 @@ const TICK_SOON: Duration = Duration::from_millis(2);
 /// The time between two ticks without a move, which only find the sticky keys that are idle.
 const STICKY_TICK_EVERY: Duration = Duration::from_secs(1);
 
-/// The application's callback that stores ranges of keys, and returns the keys that have to stay.
-pub(crate) type FinishCallback = Arc<dyn Fn(&[Slice]) -> StoreResult + Send + Sync>;
-type StoreResult = io::Result<StoreOutcome>;
+/// The application's callback that evicts ranges of keys, and returns the keys that have to stay.
+pub(crate) type FinishCallback = Arc<dyn Fn(&[Slice]) -> EvictionResult + Send + Sync>;
+type EvictionResult = io::Result<EvictionOutcome>;
 
 /// The driver of a task's finisher. It does nothing for a task without one.
 pub(super) struct FinishDriver {
     owned: Arc<OwnedSlices>,
-    store: Option<FinishCallback>,
-    stores: JoinSet<Result<(StoreId, StoreResult), JoinError>>,
+    evict: Option<FinishCallback>,
+    evictions: JoinSet<Result<(EvictionId, EvictionResult), JoinError>>,
     /// The changes for the next tick.
-    stored: Vec<(StoreId, StoreResult)>,
+    eviction_results: Vec<(EvictionId, EvictionResult)>,
     to_unseal: Vec<Slice>,
     /// A slice waits here until the application has loaded it.
     to_finish: Vec<(Generation, Slice)>,
@@ -56,14 +56,14 @@ pub(super) struct FinishDriver {
 impl FinishDriver {
     pub(super) fn new(
         owned: Arc<OwnedSlices>,
-        store: Option<FinishCallback>,
+        evict: Option<FinishCallback>,
         transfers: Option<TransferDriver>,
     ) -> Self {
         Self {
             owned,
-            store,
-            stores: JoinSet::new(),
-            stored: Vec::new(),
+            evict,
+            evictions: JoinSet::new(),
+            eviction_results: Vec::new(),
             to_unseal: Vec::new(),
             to_finish: Vec::new(),
             next_tick: None,
@@ -98,7 +98,7 @@ impl FinishDriver {
     pub(super) async fn due(&mut self) {
         let next_tick = self.next_tick;
         tokio::select! {
-            Some(Ok(Ok(stored))) = self.stores.join_next() => self.stored.push(stored),
+            Some(Ok(Ok(result))) = self.evictions.join_next() => self.eviction_results.push(result),
             () = async { sleep_until(next_tick.unwrap_or_else(Instant::now)).await }, if next_tick.is_some() => {}
             else => std::future::pending().await,
         }
@@ -132,15 +132,15 @@ impl FinishDriver {
                 finisher.finish(now, began, slice);
             }
         }
-        for (id, result) in self.stored.drain(..) {
-            let Ok(StoreOutcome { staying, rest }) = result else {
-                finisher.store_failed(now, id);
+        for (id, result) in self.eviction_results.drain(..) {
+            let Ok(EvictionOutcome { staying, rest }) = result else {
+                finisher.eviction_failed(now, id);
                 continue;
             };
             if let Some(rest) = rest {
                 finisher.postpone(now, id, rest);
             }
-            finisher.stored(now, id, staying, &mut actions);
+            finisher.evicted(now, id, staying, &mut actions);
         }
 
         let has_changed = finisher.tick(now, &mut actions);
@@ -161,7 +161,7 @@ impl FinishDriver {
     }
 
     fn perform(&mut self, action: FinishAction) -> Option<SessionEvent> {
-        match (action, self.store.clone()) {
+        match (action, self.evict.clone()) {
             (FinishAction::Seal(began, keys), _) if self.transfers.is_some() => {
                 self.releases.waiting.extend(keys.into_iter().map(|slice| (began, slice)));
             }
@@ -169,11 +169,11 @@ impl FinishDriver {
             (FinishAction::Decline(began, keys), _) => {
                 return Some(SessionEvent::Declined(began, keys));
             }
-            (FinishAction::Store(id, ranges), Some(store)) => {
-                self.stores.spawn(start_callback(move || (id, call_store(&store, &ranges))));
+            (FinishAction::Evict(id, ranges), Some(evict)) => {
+                self.evictions.spawn(start_callback(move || (id, call_evict(&evict, &ranges))));
             }
-            (FinishAction::Store(id, _), None) => {
-                self.stored.push((id, Ok(StoreOutcome::default())));
+            (FinishAction::Evict(id, _), None) => {
+                self.eviction_results.push((id, Ok(EvictionOutcome::default())));
                 self.wake();
             }
         }
@@ -208,8 +208,8 @@ impl ReleaseQueue {
 }
 
 /// Calls the application. Its panic counts as a failure.
-fn call_store(store: &FinishCallback, ranges: &[Slice]) -> StoreResult {
-    catch_unwind(AssertUnwindSafe(|| store(ranges))).unwrap_or_else(|_| {
+fn call_evict(evict: &FinishCallback, ranges: &[Slice]) -> EvictionResult {
+    catch_unwind(AssertUnwindSafe(|| evict(ranges))).unwrap_or_else(|_| {
         tracing::error!("The callback on_finish panicked; its keys stay");
         Err(io::Error::other("it panicked"))
     })

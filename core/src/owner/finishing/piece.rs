@@ -17,9 +17,9 @@ const SOCKET_PAUSE: Duration = Duration::from_secs(5);
 /// The most parts that a piece's rest is split into at once. Each adds a slice to the job.
 const REST_PARTS_MAX: u64 = 16;
 
-/// The number of a call that stores keys.
+/// The number of a call that evicts keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct StoreId(pub(super) u64);
+pub struct EvictionId(pub(super) u64);
 
 /// The stages of an attempt, in order. Only an open piece takes new work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,8 +33,8 @@ pub(super) enum Stage {
     Ending {
         until: Time,
     },
-    /// The application stores the keys.
-    Storing(StoreId),
+    /// The application evicts the keys.
+    Evicting(EvictionId),
 }
 
 #[derive(Clone, Debug)]
@@ -59,7 +59,7 @@ pub(super) struct Piece {
     pub(super) is_narrowed: bool,
     /// The earliest time to close a key whose requests overlap.
     pub(super) next_window: Time,
-    /// The keys that the last store has kept back.
+    /// The keys that the last eviction has kept back.
     pub(super) staying: Vec<StayingKey>,
 }
 
@@ -111,7 +111,7 @@ impl Piece {
     }
 
     /// Makes open pieces of the keys from `rest` on. Hashes spread evenly, so a part of half the
-    /// width before `rest` is likely to fit into one store.
+    /// width before `rest` is likely to fit into one eviction.
     pub(super) fn split_rest(&mut self, now: Time, rest: SliceKey) -> Vec<Self> {
         let first = self.ranges[0].first();
         let last = self.ranges[self.ranges.len() - 1].last();

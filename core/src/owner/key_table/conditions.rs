@@ -15,7 +15,7 @@ pub enum Pressure {
     /// It serves them.
     #[default]
     None,
-    /// It admits no request, ends sockets and polls, and stores each key when its responses end.
+    /// It admits no request, ends sockets and polls, and evicts each key when its responses end.
     Close,
     /// It also aborts the responses.
     Cut,
@@ -53,7 +53,7 @@ pub enum ServerState {
 pub enum KeyRight {
     /// It may serve the key.
     Owned,
-    /// It takes no new request, but may still store the key's state.
+    /// It takes no new request, but may still save the key's state.
     Releasing,
     /// It has no lease, or another task has the key.
     Gone,
@@ -85,7 +85,7 @@ impl Conditions {
 }
 
 impl Pressure {
-    /// Returns the pressure of a lease. Nothing may be stored or answered after the lease's end, so
+    /// Returns the pressure of a lease. Nothing may be saved or answered after the lease's end, so
     /// a task that has lost the leader must act before that.
     pub fn of_lease(left: Duration, length: Duration) -> Self {
         match left.div_duration_f64(length) {

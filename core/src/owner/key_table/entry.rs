@@ -33,7 +33,7 @@ pub enum UnloadReason {
     Moved,
     /// It has left in an affinity job, where no owner waits.
     Left,
-    /// Another task may own it, so it is too late to store it.
+    /// Another task may own it, so it is too late to save its state.
     Lost,
 }
 

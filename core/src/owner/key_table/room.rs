@@ -78,7 +78,7 @@ impl<S: Clone> KeyTable<S> {
         }
 
         // The server is told to forget an empty key, because it may have more than it exports, such
-        // as a cache of its store.
+        // as a cache of its database.
         let is_empty = matches!(export, Some(Export::Empty));
         let state = if is_empty { KeyState::Due(UnloadReason::Idle) } else { KeyState::Loaded };
         self.index.set(key, entry, state);

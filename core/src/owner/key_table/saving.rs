@@ -108,7 +108,7 @@ impl<S: Clone> KeyTable<S> {
         match self.home {
             StateHome::Store => self.valid_copy(key).is_none(),
             StateHome::Memory => self.keys.get(key).is_some_and(KeyEntry::is_lost),
-            StateHome::Storage => false,
+            StateHome::SelfSaved => false,
         }
     }
 

@@ -64,7 +64,7 @@ impl<S: Clone> KeyTable<S> {
         for range in ranges {
             keys.extend(self.copies.range(bounds(*range)).map(|(key, _)| key.clone()));
             if batch.asks_application {
-                keys.extend(self.unstored(*range).map(|(key, _)| key.clone()));
+                keys.extend(self.unevicted(*range).map(|(key, _)| key.clone()));
             } else {
                 keys.extend(self.keys_with_spares(*range).cloned());
             }

@@ -88,7 +88,7 @@ pub(super) enum ChainOutcome {
 
 /// Where the working copy comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum WorkingCopy {
+enum CopyOrigin {
     Missing,
     /// A move has brought it, and it has not been compared with the row yet.
     Carried,
@@ -110,7 +110,7 @@ enum QuietRounds {
 pub(super) struct StoredKey {
     /// The newest fencing token with which the task has got the key.
     token: Generation,
-    copy: WorkingCopy,
+    origin: CopyOrigin,
     needs_claim: bool,
     /// The row's version and state, as far as the task knows. For a carried copy they are what the
     /// former owner knew.
@@ -158,7 +158,7 @@ impl StoredKey {
     pub(super) fn new(token: Generation) -> Self {
         Self {
             token,
-            copy: WorkingCopy::Missing,
+            origin: CopyOrigin::Missing,
             needs_claim: false,
             version: Stamp::ZERO,
             digest: None,
@@ -179,7 +179,7 @@ impl StoredKey {
     /// saved it. Then the claim can wait for the first request, so a drain writes nothing.
     pub(super) fn carried(token: Generation, version: Option<Stamp>, digest: StateDigest) -> Self {
         Self {
-            copy: WorkingCopy::Carried,
+            origin: CopyOrigin::Carried,
             needs_claim: version.is_none(),
             version: version.unwrap_or_default(),
             digest: Some(digest),
@@ -195,7 +195,7 @@ impl StoredKey {
         self.token = self.token.max(token);
         self.has_flush = false;
         let is_loaded =
-            self.copy == WorkingCopy::Claimed(self.token) && self.step != Some(StoreStep::Import);
+            self.origin == CopyOrigin::Claimed(self.token) && self.step != Some(StoreStep::Import);
         self.needs_claim |= !is_loaded;
 
         // While saves fail, a new request would only add a change that nobody can confirm. And
@@ -226,7 +226,7 @@ impl StoredKey {
 
     /// Asks for a check, unless the task has nothing that the database could have lost.
     pub(super) fn ask_check(&mut self) {
-        if self.copy != WorkingCopy::Missing {
+        if self.origin != CopyOrigin::Missing {
             self.checks.ask();
         }
     }
@@ -238,7 +238,7 @@ impl StoredKey {
         }
         self.ask_check();
         // An application starts no timers for a copy that no request has used.
-        if has_hidden_changes && matches!(self.copy, WorkingCopy::Claimed(_)) {
+        if has_hidden_changes && matches!(self.origin, CopyOrigin::Claimed(_)) {
             self.changes.ask();
         }
     }
@@ -265,7 +265,7 @@ impl StoredKey {
 
     /// Returns the version of the working copy's last save, if there is a copy.
     pub(super) fn version(&self) -> Option<Stamp> {
-        (self.copy != WorkingCopy::Missing).then_some(self.version)
+        (self.origin != CopyOrigin::Missing).then_some(self.version)
     }
 
     pub(super) const fn has_work(&self) -> bool {
@@ -330,7 +330,7 @@ impl StoredKey {
             }
             (_, StepResult::Failed) => {
                 // A load is repeated only for as long as a request asks for it.
-                self.needs_claim &= self.copy != WorkingCopy::Missing;
+                self.needs_claim &= self.origin != CopyOrigin::Missing;
                 ChainOutcome::Failed
             }
             _ => unreachable!("{result:?} is no result of {step:?}"),
@@ -352,19 +352,19 @@ impl StoredKey {
     ) -> ChainOutcome {
         let differs = self.digest != Some(digest);
         let went_back = differs && version < self.version;
-        let takes_row = match self.copy {
-            WorkingCopy::Missing => true,
+        let takes_row = match self.origin {
+            CopyOrigin::Missing => true,
             // The row of an adopted key is from before the task without a store had the key.
-            WorkingCopy::Carried => differs && !went_back && !self.is_adopted,
+            CopyOrigin::Carried => differs && !went_back && !self.is_adopted,
             // Requests may be using the copy, so it cannot be replaced in place.
-            WorkingCopy::Claimed(before) if version.token > before => {
+            CopyOrigin::Claimed(before) if version.token > before => {
                 return ChainOutcome::CopyIsVoid;
             }
-            WorkingCopy::Claimed(_) => false,
+            CopyOrigin::Claimed(_) => false,
         };
 
         // The claim has also fenced off this task's own saves, so the row is known for certain.
-        self.copy = WorkingCopy::Claimed(token);
+        self.origin = CopyOrigin::Claimed(token);
         self.version = version;
         self.digest = Some(digest);
         self.unconfirmed = None;
@@ -396,7 +396,9 @@ impl StoredKey {
         }
 
         // A new token may have come during the export, but the row is not claimed with that yet.
-        let WorkingCopy::Claimed(token) = self.copy else { unreachable!("changes follow a claim") };
+        let CopyOrigin::Claimed(token) = self.origin else {
+            unreachable!("changes follow a claim")
+        };
         self.unconfirmed = Some(digest);
         ChainOutcome::Continues(StoreStep::Save(Stamp { token, count }))
     }

@@ -19,7 +19,7 @@ const CALL_KEYS_MAX: usize = 500;
 const CALL_BYTES_MAX: usize = 16_000;
 /// The pause before a key is in a call again. Several attempts fit into the default lease.
 pub(super) const RETRY_AFTER: Duration = Duration::from_millis(500);
-/// The attempts to store a key that has left an affinity job: as many as fit into that lease.
+/// The attempts to evict a key that has left an affinity job: as many as fit into that lease.
 const LEFT_ATTEMPTS: u32 = 10;
 /// The calls in which such a key may be busy: five minutes' worth.
 const LEFT_BUSY_CALLS: u32 = 600;
@@ -84,13 +84,13 @@ impl<S: Clone> KeyTable<S> {
         self.lose_copies();
     }
 
-    /// Begins to unload all keys if the task is under pressure, so that they are stored in time.
+    /// Begins to unload all keys if the task is under pressure, so that they are saved in time.
     pub fn relieve(&mut self, conditions: Conditions) {
         // Evicting an only copy saves nothing, and the lease may come back. But a gate's server may
-        // have storage of which the gate knows nothing, so it gets a last chance when it leaves.
+        // save state without the gate's knowledge, so it gets a last chance when it leaves.
         let is_opaque = matches!(self.limit, KeyLimit::Evict { .. });
         let is_leaving = conditions.is_stopping || conditions.last_release != Pressure::None;
-        let is_useful = self.home == StateHome::Storage || (is_opaque && is_leaving);
+        let is_useful = self.home == StateHome::SelfSaved || (is_opaque && is_leaving);
         if conditions.pressure() != Pressure::None && is_useful && !conditions.is_given_up() {
             self.unload(Slice::FULL, UnloadReason::Moved);
         }
@@ -123,9 +123,9 @@ impl<S: Clone> KeyTable<S> {
         let excess = || self.count(KeyState::Loaded).saturating_sub(max_keys / 10 * 7);
         match self.home {
             StateHome::Memory => self.make_room(now, max_keys),
-            StateHome::Storage if is_crowded => self.evict_oldest(excess()),
+            StateHome::SelfSaved if is_crowded => self.evict_oldest(excess()),
             StateHome::Store if is_crowded => self.evict_oldest(excess().min(FLUSHES_MAX)),
-            StateHome::Storage | StateHome::Store => {}
+            StateHome::SelfSaved | StateHome::Store => {}
         }
     }
 
@@ -189,7 +189,7 @@ impl<S: Clone> KeyTable<S> {
                 Some(_) => CallOutcome::Evicted,
                 None => CallOutcome::Unknown,
             };
-            if call.reason == UnloadReason::Moved && self.home != StateHome::Storage {
+            if call.reason == UnloadReason::Moved && self.home != StateHome::SelfSaved {
                 self.note_eviction_for_move(key, outcome);
             }
             self.spares.discard(key);
@@ -198,25 +198,25 @@ impl<S: Clone> KeyTable<S> {
     }
 
     /// Returns the keys of a slice whose state the application still has, with the reasons.
-    pub fn unstored(&self, slice: Slice) -> impl Iterator<Item = (&NamedKey, StayReason)> {
+    pub fn unevicted(&self, slice: Slice) -> impl Iterator<Item = (&NamedKey, StayReason)> {
         self.own_state(slice).map(|(key, entry)| match entry.busy_calls {
             0 => (key, StayReason::Unstored),
             _ => (key, StayReason::Busy),
         })
     }
 
-    /// Returns true if the application has yet to answer for a key that it has to store.
-    pub fn is_storing(&self, slice: Slice) -> bool {
+    /// Returns true if the application has yet to answer for a key that it has to evict.
+    pub fn is_evicting(&self, slice: Slice) -> bool {
         self.own_state(slice).any(|(_, entry)| entry.state() != KeyState::Loaded)
     }
 
-    /// Counts the keys that the task may still store, and those that are in a call.
-    pub fn storable(&self, right: impl Fn(SliceKey) -> KeyRight) -> usize {
-        let is_storable = |(key, entry): &(&NamedKey, &KeyEntry)| match entry.state() {
+    /// Counts the keys that the task may still evict in time, and those that are in a call.
+    pub fn evictable(&self, right: impl Fn(SliceKey) -> KeyRight) -> usize {
+        let is_evictable = |(key, entry): &(&NamedKey, &KeyEntry)| match entry.state() {
             KeyState::Due(UnloadReason::Left) | KeyState::Calling(_) => true,
             _ => entry.has_state() && right(key.hash) != KeyRight::Gone,
         };
-        self.keys.iter().filter(is_storable).count()
+        self.keys.iter().filter(is_evictable).count()
     }
 
     fn end_call_of(&mut self, now: Time, key: &NamedKey, told: UnloadReason, outcome: CallOutcome) {
@@ -298,7 +298,7 @@ impl UnloadReason {
         match (self, right) {
             // The move was cancelled.
             (Self::Moved, KeyRight::Owned) => false,
-            // Without a lease nothing may be stored. The key may come back with its state.
+            // Without a lease nothing may be saved. The key may come back with its state.
             (Self::Moved | Self::Idle, KeyRight::Gone) => false,
             _ => true,
         }

@@ -1,6 +1,6 @@
 //! A key's state moves with the key.
 //!
-//! That is a part of the store of a planned move, when the keys are closed and have no requests:
+//! That is a part of the eviction in a planned move, when the keys are closed and have no requests:
 //!
 //! 1. The owner exports each key, and offers the states to the next owner as a batch.
 //! 2. The next owner pulls the batch by the library's state transfer, and imports each key.

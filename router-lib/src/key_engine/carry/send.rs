@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mandoline_core::model::slice::Slice;
-use mandoline_core::owner::finishing::StoreOutcome;
+use mandoline_core::owner::finishing::EvictionOutcome;
 use mandoline_core::owner::key_capacity::MoveSpeed;
 use mandoline_core::owner::key_table::{Batch, CallPace, Export, NamedKey};
 use mandoline_distributor::spans::move_span;
@@ -58,7 +58,7 @@ impl Sender {
     }
 
     /// Carries the keys of closed ranges to their next owner. Returns `None` if all have to stay.
-    pub(super) async fn send(&self, ranges: &[Slice]) -> Option<StoreOutcome> {
+    pub(super) async fn send(&self, ranges: &[Slice]) -> Option<EvictionOutcome> {
         let hand_off = self.peers.move_of(ranges[0].first())?;
         if !self.peers.is_me(&hand_off.from) {
             return None;
@@ -78,7 +78,7 @@ impl Sender {
         lock(&self.speed).time_for(keys)
     }
 
-    async fn attempt(&self, hand_off: &Move, ranges: &[Slice]) -> Result<StoreOutcome, String> {
+    async fn attempt(&self, hand_off: &Move, ranges: &[Slice]) -> Result<EvictionOutcome, String> {
         // A leader cancels such a move too, unless it is older than 0.1.1.
         if hand_off.to.info.abilities.state.lacks_store_of(&hand_off.from.info.abilities.state) {
             let task = &hand_off.to.info.name;
@@ -95,10 +95,10 @@ impl Sender {
 
         let leaving =
             self.keys.with(|table, _| table.end_batch(&batch, self.keys.status.conditions()));
-        let mut staying = self.keys.store(&leaving.map_err(|error| error.to_string())?).await;
+        let mut staying = self.keys.evict(&leaving.map_err(|error| error.to_string())?).await;
         staying.extend(batch.staying().iter().map(|(key, why)| self.keys.staying(key, *why)));
         lock(&self.speed).note_batch(batch.key_count(), began.elapsed());
-        Ok(StoreOutcome { staying, rest: batch.rest() })
+        Ok(EvictionOutcome { staying, rest: batch.rest() })
     }
 
     /// Exports as many keys as fit into a batch.

@@ -691,11 +691,11 @@ impl World {
                 leaving.iter().for_each(|range| task.table.unload(*range, UnloadReason::Moved));
                 attempt.phase = Phase::Unloading(leaving);
             }
-            Phase::Unloading(leaving) if leaving.iter().any(|it| task.table.is_storing(*it)) => {}
+            Phase::Unloading(leaving) if leaving.iter().any(|it| task.table.is_evicting(*it)) => {}
             Phase::Unloading(leaving) => {
                 for key in attempt.closed {
                     if leaving.iter().any(|range| range.contains(named(key).hash))
-                        && task.table.unstored(slice(key)).next().is_none()
+                        && task.table.unevicted(slice(key)).next().is_none()
                     {
                         task.sealed[key] = Some(attempt.began);
                     }
@@ -763,7 +763,7 @@ impl Task {
     /// Returns true if the application has state for a key, which the table is not discarding.
     fn keeps(&self, key: usize) -> bool {
         let is_tracked = self.table.keys.contains_key(&named(key));
-        let is_discarding = is_tracked && self.table.unstored(slice(key)).next().is_none();
+        let is_discarding = is_tracked && self.table.unevicted(slice(key)).next().is_none();
         self.application.memory.contains_key(&key) && !is_discarding
     }
 

@@ -11,9 +11,9 @@ use crate::owner::key_table::{
     Pressure, ServerState, StateHome, UnloadCall, UnloadReason,
 };
 
-/// Runs steps for a server with storage, and returns what the requests and the server saw.
+/// Runs steps for a server that saves its state, and returns what the requests and the server saw.
 fn run(max_keys: usize, steps: &str) -> String {
-    run_with(evict(max_keys), StateHome::Storage, steps)
+    run_with(evict(max_keys), StateHome::SelfSaved, steps)
 }
 
 /// Does the same for a server that has the only copy of its state.
@@ -143,7 +143,7 @@ fn run_with(limit: KeyLimit, home: StateHome, steps: &str) -> String {
             ("ok", _) => table.end_call(now, &calls.remove(0), Some(&[])),
             ("busy", name) => table.end_call(now, &calls.remove(0), Some(&[key(name)])),
             ("fail", _) => table.end_call(now, &calls.remove(0), None),
-            ("ack?", _) => seen.push(format!("ack {}", table.unstored(Slice::FULL).count() == 0)),
+            ("ack?", _) => seen.push(format!("ack {}", table.unevicted(Slice::FULL).count() == 0)),
             ("lost?", _) => seen.push(format!("{} lost", table.take_report().lost.len())),
             ("gone?", _) => seen.push(format!("{} gone", table.take_report().forgotten.len())),
             ("room?", name) => seen.push(format!("room {}", !table.has_no_room_for(&key(name), 0))),
@@ -176,7 +176,7 @@ fn a_release_waits_for_the_users_of_each_key_and_then_for_the_hook() {
 }
 
 #[test]
-fn a_key_that_is_not_stored_stays_and_is_lost_only_with_its_slice() {
+fn a_key_that_is_not_evicted_stays_and_is_lost_only_with_its_slice() {
     let steps = "ask a b, release, busy a, ack?, own, ask a, release, fail, lapse, release, lost?";
     assert_eq!(run(9, steps), "Moved a b, ack false, Moved a, Moved a, 0 lost");
     let steps = "ask a b, lapse, removed, removed, lost?, fail, own, ask a, ok, ok, ask a, lost?";
@@ -215,7 +215,7 @@ fn a_key_stays_loaded_if_its_release_is_aborted() {
 }
 
 #[test]
-fn an_idle_key_is_stored_only_under_a_lease_and_stays_if_the_hook_fails() {
+fn an_idle_key_is_evicted_only_under_a_lease_and_stays_if_the_hook_fails() {
     assert_eq!(run(9, "open a, ask b, wait, ask c, idle 2, ask b, ok, ask b"), "Idle b, b waits");
     assert_eq!(run(9, "ask a, lapse, idle 1, own, ask a"), "");
     assert_eq!(run(9, "ask a, idle 1, fail, ask a"), "Idle a");
