@@ -13,7 +13,8 @@
 //! The exception is a failover, which sets the row of a loaded key back. Its owner then has the
 //! only copy, so no fault may hit that copy until the owner is done with the store.
 
-use super::{Attempt, KEYS, Step, Task, Version, Work, World, named};
+use super::moves::Attempt;
+use super::{KEYS, Step, Task, Version, Work, World, named};
 use crate::model::generation::Generation;
 use crate::owner::key_table::entry::KeyState;
 use crate::owner::key_table::{
