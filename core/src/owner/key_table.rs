@@ -150,7 +150,7 @@ impl<S: Clone> KeyTable<S> {
             limit,
             home,
             keys: BTreeMap::new(),
-            index: EntryIndex::default(),
+            index: EntryIndex::new(limit),
             report: KeyReport::default(),
             search: RoomSearch::default(),
             copies: BTreeMap::new(),
@@ -175,15 +175,15 @@ impl<S: Clone> KeyTable<S> {
     /// Removes a user. Returns true if something may have waited for that.
     pub fn leave(&mut self, now: Time, key: &NamedKey) -> bool {
         let Some(entry) = self.keys.get_mut(key) else { return false };
-        entry.users = entry.users.saturating_sub(1);
         entry.last_used = now;
-        if entry.users > 0 {
+        self.index.remove_user(key, entry);
+        if entry.users() > 0 {
             return false;
         }
 
         let is_loaded = entry.state() == KeyState::Loaded;
         if is_loaded && !entry.has_state() {
-            self.keys.remove(key);
+            self.remove_key(key);
         }
         !is_loaded
     }
@@ -193,7 +193,7 @@ impl<S: Clone> KeyTable<S> {
         let is_full = self.is_full();
         match self.keys.get_mut(key).filter(|entry| entry.is_empty()) {
             Some(_) if is_full => return Err(TableFull),
-            Some(entry) => self.index.set_empty(entry, false),
+            Some(entry) => self.index.set_empty(key, entry, false),
             None => {}
         }
         Ok(())
@@ -203,7 +203,7 @@ impl<S: Clone> KeyTable<S> {
     /// store it stays, because the deletion has to be saved like any other change.
     pub fn clear_state(&mut self, key: &NamedKey) {
         if let Some(entry) = self.keys.get_mut(key).filter(|_| self.home != StateHome::Store) {
-            self.index.set_empty(entry, true);
+            self.index.set_empty(key, entry, true);
         }
     }
 
@@ -240,7 +240,7 @@ impl<S: Clone> KeyTable<S> {
 
     /// Counts the keys of which the application has state.
     pub const fn loaded_keys(&self) -> usize {
-        self.index.with_state()
+        self.index.counts().with_state
     }
 
     /// Returns the most keys that the task may have.
@@ -263,9 +263,7 @@ impl<S: Clone> KeyTable<S> {
     pub fn keys_at_risk(&self) -> usize {
         match self.home {
             StateHome::SelfSaved | StateHome::Memory => self.loaded_keys() + self.copies.len(),
-            StateHome::Store => {
-                self.keys.values().filter(|it| it.has_state() && it.is_adopted()).count()
-            }
+            StateHome::Store => self.index.counts().adopted,
         }
     }
 
@@ -290,7 +288,7 @@ impl<S: Clone> KeyTable<S> {
             KeyState::Probing => return false,
             KeyState::Due(_) | KeyState::Calling(_) | KeyState::Staged => return false,
         }
-        entry.users += 1;
+        self.index.add_user(key, entry);
         // The user may delete the state.
         entry.is_state_confirmed = false;
         self.spares.discard(key);
@@ -298,19 +296,27 @@ impl<S: Clone> KeyTable<S> {
     }
 
     fn add_key(&mut self, now: Time, key: &NamedKey) -> bool {
-        let mut entry = KeyEntry::new(now);
-        entry.users = 1;
-        if let KeyLimit::Evict { .. } = self.limit {
-            // An old key gets its room back even if new keys have filled the table meanwhile.
-            if self.is_full() && !self.copies.contains_key(key) {
-                self.search.is_room_wanted = true;
-                return false;
-            }
+        let takes_room = matches!(self.limit, KeyLimit::Evict { .. });
+        // An old key gets its room back even if new keys have filled the table meanwhile.
+        if takes_room && self.is_full() && !self.copies.contains_key(key) {
+            self.search.is_room_wanted = true;
+            return false;
+        }
+
+        let mut entry = self.index.add(now);
+        self.index.add_user(key, &mut entry);
+        if takes_room {
             // Any request may give the key state.
-            self.index.set_empty(&mut entry, false);
+            self.index.set_empty(key, &mut entry, false);
         }
         self.keys.insert(key.clone(), entry);
         true
+    }
+
+    fn remove_key(&mut self, key: &NamedKey) {
+        if let Some(entry) = self.keys.remove(key) {
+            self.index.remove(key, &entry);
+        }
     }
 
     fn is_full(&self) -> bool {

@@ -1,15 +1,15 @@
 //! One key in the table, and the index that follows its state.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::ops::{Add as _, Bound, Sub as _};
 use std::sync::Arc;
 
 use crate::model::generation::Generation;
 use crate::model::key_hash::SliceKey;
 use crate::model::slice::Slice;
 use crate::model::time::Time;
-use crate::owner::key_table::StateHome;
 use crate::owner::key_table::stored_key::StoredKey;
+use crate::owner::key_table::{KeyLimit, StateHome};
 
 /// A key counts as having state after this many probes without a clear result. Otherwise one key
 /// that cannot be exported would make all new keys of a full table wait for their timeout.
@@ -58,11 +58,13 @@ pub(super) enum KeyState {
     Staged,
 }
 
+/// What the table knows about one key. Only [`EntryIndex`] changes the private fields.
 pub(super) struct KeyEntry {
-    /// Only [`EntryIndex`] changes these two.
     state: KeyState,
     is_empty: bool,
-    pub(super) users: u32,
+    users: u32,
+    /// The key's time in [`EntryIndex::last_uses`], if it is there.
+    listed_use: Option<Time>,
     /// The users that are sockets, and are paused or closing.
     pub(super) paused_sockets: u32,
     /// Whether the application is being asked for its state, so that those sockets can close.
@@ -91,12 +93,12 @@ pub(super) struct KeyEntry {
 }
 
 impl KeyEntry {
-    /// Makes the entry of a loaded key without state or users. The index has nothing on such a key.
-    pub(super) const fn new(now: Time) -> Self {
+    const fn new(now: Time) -> Self {
         Self {
             state: KeyState::Loaded,
             is_empty: true,
             users: 0,
+            listed_use: None,
             paused_sockets: 0,
             is_in_snapshot: false,
             needs_snapshot: false,
@@ -115,6 +117,10 @@ impl KeyEntry {
 
     pub(super) const fn state(&self) -> KeyState {
         self.state
+    }
+
+    pub(super) const fn users(&self) -> u32 {
+        self.users
     }
 
     /// Returns true if the application is known to have nothing for the key.
@@ -157,6 +163,11 @@ impl KeyEntry {
         self.stored.as_deref_mut().filter(|_| is_valid)
     }
 
+    /// Returns the row of a key that is known to have one, as during a chain of steps.
+    pub(super) fn stored_mut(&mut self) -> &mut StoredKey {
+        self.stored.as_mut().expect("only an eviction removes it")
+    }
+
     pub(super) fn may_run_on(&self, now: Time) -> bool {
         now < self.runs_on_until
     }
@@ -174,18 +185,80 @@ impl KeyEntry {
     pub(super) fn needs_probe(&self, now: Time) -> bool {
         self.is_unused() && !self.is_state_confirmed && !self.may_run_on(now)
     }
+
+    /// Returns true if the key's room is about to be free. A key whose calls fail may stay for
+    /// long, except for an idle one, which is loaded again then.
+    pub(super) const fn is_leaving(&self) -> bool {
+        match self.state {
+            KeyState::Due(UnloadReason::Idle) | KeyState::Calling(UnloadReason::Idle) => true,
+            KeyState::Due(_) | KeyState::Calling(_) => self.failures == 0 && self.busy_calls == 0,
+            _ => false,
+        }
+    }
+
+    /// Returns the time until which an evicted key has to stay in the table.
+    pub(super) fn stale_until(&self) -> Option<Time> {
+        matches!(self.state, KeyState::Stale | KeyState::Cleared).then_some(self.runs_on_until)
+    }
+
+    /// Returns when the sweep has to look for a change that has had no output.
+    pub(super) fn next_quiet_round(&self) -> Option<Time> {
+        let is_served = self.state == KeyState::Loaded && self.has_state();
+        self.stored.as_ref().filter(|_| is_served)?.next_quiet_round()
+    }
 }
 
-/// Finds and counts entries by their state, so that frequent steps need not read a million keys.
+/// Finds and counts entries, so that the cost of a sweep or a report does not grow with the keys.
+///
+/// It has to see each entry's creation and removal, and each change of a field that [`EntryCounts`]
+/// or a timetable depends on. The tests compare it with a scan of all entries.
 #[derive(Default)]
 pub(super) struct EntryIndex {
+    counts: EntryCounts,
     due: BTreeSet<NamedKey>,
     /// The staged keys, each with the generation in which its hand-off began.
     staged: BTreeMap<NamedKey, Generation>,
-    with_state: usize,
+    /// `None` if no key is evicted for being idle.
+    last_uses: Option<Timetable>,
+    stale: Timetable,
+    quiet_rounds: Timetable,
 }
 
+/// The numbers of entries of each kind. An entry may be of several kinds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct EntryCounts {
+    pub(super) with_state: usize,
+    /// Those of them that are adopted.
+    pub(super) adopted: usize,
+    pub(super) loaded: usize,
+    /// Those of them that have no user.
+    pub(super) unused: usize,
+    pub(super) stale: usize,
+    pub(super) leaving: usize,
+}
+
+/// An entry's place in each timetable of the index.
+#[derive(Clone, Copy, Default)]
+struct EntryTimes {
+    listed_use: Option<Time>,
+    stale_until: Option<Time>,
+    quiet_round: Option<Time>,
+}
+
+/// Keys in the order of a time. Each key is in it at most once.
+#[derive(Default)]
+pub(super) struct Timetable(BTreeSet<(Time, NamedKey)>);
+
 impl EntryIndex {
+    pub(super) fn new(limit: KeyLimit) -> Self {
+        let last_uses = matches!(limit, KeyLimit::Evict { .. }).then(Timetable::default);
+        Self { last_uses, ..Self::default() }
+    }
+
+    pub(super) const fn counts(&self) -> EntryCounts {
+        self.counts
+    }
+
     pub(super) const fn due(&self) -> &BTreeSet<NamedKey> {
         &self.due
     }
@@ -194,8 +267,51 @@ impl EntryIndex {
         &self.staged
     }
 
-    pub(super) const fn with_state(&self) -> usize {
-        self.with_state
+    /// Returns all unused keys and some others, each by a time that is not after its last use. A
+    /// request does not reorder them, so the sweep has to check a key and [`Self::relist`] it.
+    pub(super) const fn last_uses(&self) -> Option<&Timetable> {
+        self.last_uses.as_ref()
+    }
+
+    /// Returns the keys by [`KeyEntry::stale_until`].
+    pub(super) const fn stale(&self) -> &Timetable {
+        &self.stale
+    }
+
+    /// Returns the keys by [`KeyEntry::next_quiet_round`].
+    pub(super) const fn quiet_rounds(&self) -> &Timetable {
+        &self.quiet_rounds
+    }
+
+    /// Makes the entry of a loaded key without state. The caller has to give it a user.
+    pub(super) fn add(&mut self, now: Time) -> KeyEntry {
+        let entry = KeyEntry::new(now);
+        self.counts.apply(&entry, usize::add);
+        entry
+    }
+
+    /// Forgets the entry of a key that has left the table, and was neither due nor staged.
+    pub(super) fn remove(&mut self, key: &NamedKey, entry: &KeyEntry) {
+        self.counts.apply(entry, usize::sub);
+        self.reschedule(key, EntryTimes::of(entry), EntryTimes::default());
+    }
+
+    /// Changes an entry, and follows the change.
+    pub(super) fn change<R>(
+        &mut self,
+        key: &NamedKey,
+        entry: &mut KeyEntry,
+        change: impl FnOnce(&mut KeyEntry) -> R,
+    ) -> R {
+        let times = EntryTimes::of(entry);
+        self.counts.apply(entry, usize::sub);
+        let result = change(entry);
+        if entry.is_unused() {
+            entry.listed_use.get_or_insert(entry.last_used);
+        }
+        self.counts.apply(entry, usize::add);
+        self.reschedule(key, times, EntryTimes::of(entry));
+        result
     }
 
     pub(super) fn set(&mut self, key: &NamedKey, entry: &mut KeyEntry, state: KeyState) {
@@ -210,16 +326,24 @@ impl EntryIndex {
         if let KeyState::Due(_) = state {
             self.due.insert(key.clone());
         }
-        self.recount(entry, |entry| entry.state = state);
+        self.change(key, entry, |entry| entry.state = state);
     }
 
-    pub(super) fn set_empty(&mut self, entry: &mut KeyEntry, is_empty: bool) {
-        self.recount(entry, |entry| entry.is_empty = is_empty);
+    pub(super) fn set_empty(&mut self, key: &NamedKey, entry: &mut KeyEntry, is_empty: bool) {
+        self.change(key, entry, |entry| entry.is_empty = is_empty);
+    }
+
+    pub(super) fn add_user(&mut self, key: &NamedKey, entry: &mut KeyEntry) {
+        self.change(key, entry, |entry| entry.users += 1);
+    }
+
+    pub(super) fn remove_user(&mut self, key: &NamedKey, entry: &mut KeyEntry) {
+        self.change(key, entry, |entry| entry.users = entry.users.saturating_sub(1));
     }
 
     pub(super) fn stage(&mut self, key: &NamedKey, entry: &mut KeyEntry, began: Generation) {
         self.set(key, entry, KeyState::Staged);
-        self.set_empty(entry, false);
+        self.set_empty(key, entry, false);
         entry.confirm_state();
         self.staged.insert(key.clone(), began);
     }
@@ -230,10 +354,63 @@ impl EntryIndex {
         entry.is_wanted = true;
     }
 
-    fn recount(&mut self, entry: &mut KeyEntry, change: impl FnOnce(&mut KeyEntry)) {
-        self.with_state -= usize::from(entry.has_state());
-        change(entry);
-        self.with_state += usize::from(entry.has_state());
+    /// Lists an unused key by its real last use. Any other key leaves the list until it is unused.
+    pub(super) fn relist(&mut self, key: &NamedKey, entry: &mut KeyEntry) {
+        self.change(key, entry, |entry| entry.listed_use = None);
+    }
+
+    fn reschedule(&mut self, key: &NamedKey, from: EntryTimes, to: EntryTimes) {
+        if let Some(last_uses) = &mut self.last_uses {
+            last_uses.reschedule(key, from.listed_use, to.listed_use);
+        }
+        self.stale.reschedule(key, from.stale_until, to.stale_until);
+        self.quiet_rounds.reschedule(key, from.quiet_round, to.quiet_round);
+    }
+}
+
+impl EntryTimes {
+    fn of(entry: &KeyEntry) -> Self {
+        Self {
+            listed_use: entry.listed_use,
+            stale_until: entry.stale_until(),
+            quiet_round: entry.next_quiet_round(),
+        }
+    }
+}
+
+impl EntryCounts {
+    /// Adds an entry to the counts of its kinds, or subtracts it.
+    fn apply(&mut self, entry: &KeyEntry, operation: impl Fn(usize, usize) -> usize) {
+        let count =
+            |count: &mut usize, is_of_kind| *count = operation(*count, usize::from(is_of_kind));
+        count(&mut self.with_state, entry.has_state());
+        count(&mut self.adopted, entry.has_state() && entry.is_adopted());
+        count(&mut self.loaded, entry.state == KeyState::Loaded);
+        count(&mut self.unused, entry.is_unused());
+        count(&mut self.stale, entry.state == KeyState::Stale);
+        count(&mut self.leaving, entry.is_leaving());
+    }
+}
+
+impl Timetable {
+    /// Returns the earliest key, if its time passes a test.
+    pub(super) fn first_if(&self, is_due: impl FnOnce(Time) -> bool) -> Option<NamedKey> {
+        self.0.first().filter(|(time, _)| is_due(*time)).map(|(_, key)| key.clone())
+    }
+
+    #[cfg(test)]
+    pub(super) const fn all(&self) -> &BTreeSet<(Time, NamedKey)> {
+        &self.0
+    }
+
+    fn reschedule(&mut self, key: &NamedKey, from: Option<Time>, to: Option<Time>) {
+        if from == to {
+            return;
+        }
+        if let Some(time) = from {
+            self.0.remove(&(time, key.clone()));
+        }
+        self.0.extend(to.map(|time| (time, key.clone())));
     }
 }
 

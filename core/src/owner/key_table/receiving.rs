@@ -12,7 +12,7 @@ use crate::model::key_hash::SliceKey;
 use crate::model::slice::{Slice, difference, intersection, union};
 use crate::model::time::Time;
 use crate::owner::key_table::conditions::{Conditions, Pressure};
-use crate::owner::key_table::entry::{KeyEntry, KeyState, NamedKey, UnloadReason, bounds};
+use crate::owner::key_table::entry::{KeyState, NamedKey, UnloadReason, bounds};
 use crate::owner::key_table::{KeyLimit, KeyTable};
 
 /// Where a key comes from.
@@ -97,13 +97,13 @@ impl<S: Clone> KeyTable<S> {
     ) -> Result<(), StageError> {
         let has_room = self.has_room_for(origin);
         let entry = match self.keys.get_mut(key) {
-            None if has_room => self.keys.entry(key.clone()).or_insert_with(|| KeyEntry::new(now)),
+            None if has_room => self.keys.entry(key.clone()).or_insert_with(|| self.index.add(now)),
             None => {
                 self.search.is_search_wanted |= origin == KeyOrigin::LeavingTask;
                 return Err(StageError::Full);
             }
             Some(entry) => match entry.state() {
-                KeyState::Staged | KeyState::Cleared if entry.users == 0 => entry,
+                KeyState::Staged | KeyState::Cleared if entry.users() == 0 => entry,
                 KeyState::Stale => {
                     self.index.clear_for_user(key, entry);
                     return Err(StageError::InUse);
@@ -111,7 +111,7 @@ impl<S: Clone> KeyTable<S> {
                 _ => return Err(StageError::InUse),
             },
         };
-        entry.users += 1;
+        self.index.add_user(key, entry);
         self.index.stage(key, entry, began);
         self.spares.discard(key);
         Ok(())

@@ -50,7 +50,7 @@ impl<S: Clone> KeyTable<S> {
                 && !has_copy
             {
                 // As a user, the probe delays a call that becomes due meanwhile.
-                entry.users += 1;
+                self.index.add_user(&key, entry);
                 self.index.set(&key, entry, KeyState::Probing);
                 self.search.probes_in_flight += 1;
                 return Some(key);
@@ -64,7 +64,7 @@ impl<S: Clone> KeyTable<S> {
         self.search.probes_in_flight -= 1;
         let entry = self.keys.get_mut(key).expect("a key stays while it has a user");
         // A probe is no use of the key, so it leaves `last_used` alone.
-        entry.users -= 1;
+        self.index.remove_user(key, entry);
 
         // A move or a loss has taken the key over. If the move was cancelled, the key may also have
         // been written since.
@@ -105,7 +105,7 @@ impl<S: Clone> KeyTable<S> {
 
     /// Begins a search if one is due, or refuses the new keys if searching is of no use.
     pub(super) fn make_room(&mut self, now: Time, max_keys: usize) {
-        let staying = self.keys.values().filter(|entry| !is_leaving(entry)).count();
+        let staying = self.keys.len() - self.index.counts().leaving;
         let search = &mut self.search;
         search.fewest_keys = search.fewest_keys.min(staying);
         if !search.queue.is_empty() || search.probes_in_flight > 0 {
@@ -130,15 +130,5 @@ impl<S: Clone> KeyTable<S> {
             search.fewest_keys = staying;
             search.is_exhausted = is_blocked;
         }
-    }
-}
-
-/// Returns true if a key's room is about to be free. A key whose calls fail may stay for long,
-/// except for an idle one, which is loaded again then.
-const fn is_leaving(entry: &KeyEntry) -> bool {
-    match entry.state() {
-        KeyState::Due(UnloadReason::Idle) | KeyState::Calling(UnloadReason::Idle) => true,
-        KeyState::Due(_) | KeyState::Calling(_) => entry.failures == 0 && entry.busy_calls == 0,
-        _ => false,
     }
 }

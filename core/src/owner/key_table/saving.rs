@@ -84,7 +84,10 @@ impl<S: Clone> KeyTable<S> {
     /// Records that a user changes a loaded key. Any export that begins after this call has to see
     /// the change.
     pub fn note_change(&mut self, key: &NamedKey) -> Result<Ticket, CopyVoid> {
-        self.keys.get_mut(key).and_then(KeyEntry::valid_copy_mut).ok_or(CopyVoid)?.note_change();
+        let entry = self.keys.get_mut(key).ok_or(CopyVoid)?;
+        self.index.change(key, entry, |entry| {
+            entry.valid_copy_mut().map(|it| it.note_change(self.has_hidden_changes)).ok_or(CopyVoid)
+        })?;
         Ok(self.ticket(key)?.expect("the change is not saved yet"))
     }
 
@@ -173,7 +176,8 @@ impl<S: Clone> KeyTable<S> {
         digest: StateDigest,
     ) {
         let entry = self.keys.get_mut(key).expect("a key stays while it has a user");
-        entry.stored = Some(Box::new(StoredKey::carried(token, version, digest)));
+        let stored = Box::new(StoredKey::carried(token, version, digest));
+        self.index.change(key, entry, |entry| entry.stored = Some(stored));
     }
 
     /// Checks the rows of all keys, because the database may have gone back to an older copy.
@@ -223,8 +227,10 @@ impl<S: Clone> KeyTable<S> {
 
         let entry = self.keys.get_mut(key).expect("a key stays while it has a user");
         let is_valid = entry.has_state();
-        let stored = entry.stored.as_mut().expect("only an eviction removes it");
-        match stored.end_step(result, self.store_queues.next_count()) {
+        let count = self.store_queues.next_count();
+        let outcome = self.index.change(key, entry, |it| it.stored_mut().end_step(result, count));
+        let stored = entry.stored_mut();
+        match outcome {
             // The export of a void copy may have half a change, so it must not be saved.
             _ if !is_valid => {}
             ChainOutcome::Continues(step) => return Some(step),
@@ -249,7 +255,7 @@ impl<S: Clone> KeyTable<S> {
     /// Flushes a key that is due and has no users. It becomes due again afterwards.
     pub(super) fn begin_flush(&mut self, key: &NamedKey, reason: UnloadReason) {
         let entry = self.keys.get_mut(key).expect("the caller has found the key");
-        let stored = entry.stored.as_mut().expect("only such a key needs a flush");
+        let stored = entry.stored_mut();
         stored.flush(self.has_hidden_changes);
         stored.is_awaited |= reason != UnloadReason::Idle;
         self.store_queues.add(key, stored);
@@ -276,14 +282,10 @@ impl<S: Clone> KeyTable<S> {
 
     /// Asks for a round of each key whose application may have changed it without any output.
     pub(super) fn look_for_hidden_changes(&mut self, now: Time) {
-        if !self.has_hidden_changes || self.home != StateHome::Store {
-            return;
-        }
-        for (key, entry) in self.keys.iter_mut().filter(|it| it.1.state() == KeyState::Loaded) {
-            if let Some(stored) = entry.valid_copy_mut()
-                && stored.ask_if_quiet(now)
-            {
-                self.store_queues.add(key, stored);
+        while let Some(key) = self.index.quiet_rounds().first_if(|at| at <= now) {
+            let entry = self.keys.get_mut(&key).expect("the index has only keys of the table");
+            if self.index.change(&key, entry, |it| it.stored_mut().advance_quiet_rounds(now)) {
+                self.store_queues.add(&key, entry.stored_mut());
             }
         }
     }
@@ -320,7 +322,7 @@ impl<S: Clone> KeyTable<S> {
 
             stored.queue = None;
             let step = stored.begin_chain(self.store_queues.next_count());
-            entry.users += 1;
+            self.index.add_user(&key, entry);
             return Some((key, step));
         }
         None
@@ -329,7 +331,7 @@ impl<S: Clone> KeyTable<S> {
     fn end_chain(&mut self, now: Time, key: &NamedKey) {
         let entry = self.keys.get_mut(key).expect("a key stays while it has a user");
         // A chain is no use of the key, so it leaves `last_used` alone.
-        entry.users -= 1;
+        self.index.remove_user(key, entry);
         let (KeyState::Flushing(reason), Some(stored)) = (entry.state(), &mut entry.stored) else {
             return;
         };

@@ -165,7 +165,7 @@ impl<S: Clone> KeyTable<S> {
             return None;
         }
         // An old key gets its room back even if new keys have filled the table meanwhile.
-        self.index.set_empty(self.keys.get_mut(key)?, false);
+        self.index.set_empty(key, self.keys.get_mut(key)?, false);
         Some(state)
     }
 

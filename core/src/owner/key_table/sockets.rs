@@ -99,7 +99,7 @@ impl<S: Clone> KeyTable<S> {
 
         // After a lapse of the lease, clients may have given up. So a key gets its snapshot even if
         // the lease is back first, unless that would block it behind a slow request.
-        let is_blocked = right == KeyRight::Owned && entry.users > entry.paused_sockets;
+        let is_blocked = right == KeyRight::Owned && entry.users() > entry.paused_sockets;
         entry.needs_snapshot = (entry.needs_snapshot || right == KeyRight::Gone) && !is_blocked;
         let must_close = entry.needs_snapshot
             || entry.orphaned_until.is_some()
@@ -136,10 +136,10 @@ impl<S: Clone> KeyTable<S> {
             // A request in flight could be acknowledged after the export.
             if let Some(entry) = self.keys.get_mut(&key)
                 && entry.paused_sockets > 0
-                && entry.paused_sockets == entry.users
+                && entry.paused_sockets == entry.users()
                 && !self.copies.contains_key(&key)
             {
-                entry.users += 1;
+                self.index.add_user(&key, entry);
                 entry.is_in_snapshot = true;
                 return Some(key);
             }
@@ -151,7 +151,7 @@ impl<S: Clone> KeyTable<S> {
     /// stay paused, because the lease may come back.
     pub fn end_snapshot(&mut self, now: Time, key: &NamedKey, export: Option<Export<S>>) {
         let entry = self.keys.get_mut(key).expect("a key stays while it has a user");
-        entry.users -= 1;
+        self.index.remove_user(key, entry);
         entry.is_in_snapshot = false;
         entry.needs_snapshot = false;
         match export {

@@ -99,8 +99,9 @@ enum CopyOrigin {
 /// When to look for a change that has had no output.
 #[derive(Clone, Copy)]
 enum QuietRounds {
-    /// An application starts no timers for a copy that no request has used.
-    Unused,
+    /// The application reports each change, or has started no timers because no request has used
+    /// the copy.
+    Needless,
     /// The key has had output since the last sweep.
     Used,
     /// The next round is due `at` this time, after this `pause`.
@@ -166,7 +167,7 @@ impl StoredKey {
             is_adopted: false,
             changes: Demand::default(),
             checks: Demand::default(),
-            quiet_rounds: QuietRounds::Unused,
+            quiet_rounds: QuietRounds::Needless,
             has_flush: false,
             step: None,
             has_failed: false,
@@ -203,19 +204,29 @@ impl StoredKey {
         is_loaded && !(self.has_failed && self.changes.is_open()) && !self.is_adopted
     }
 
-    pub(super) const fn note_change(&mut self) {
+    pub(super) const fn note_change(&mut self, has_hidden_changes: bool) {
         self.changes.ask();
         self.has_flush = false;
-        self.quiet_rounds = QuietRounds::Used;
+        if has_hidden_changes {
+            self.quiet_rounds = QuietRounds::Used;
+        }
     }
 
-    /// Asks for a round if the key has been quiet for long enough. Returns true then.
-    pub(super) fn ask_if_quiet(&mut self, now: Time) -> bool {
+    /// Returns when [`Self::advance_quiet_rounds`] is due.
+    pub(super) const fn next_quiet_round(&self) -> Option<Time> {
+        match self.quiet_rounds {
+            QuietRounds::Needless => None,
+            QuietRounds::Used => Some(Time::ZERO),
+            QuietRounds::Waiting { at, .. } => Some(at),
+        }
+    }
+
+    /// Begins the next pause. Returns true if it asks for a round, because the last pause is over.
+    pub(super) fn advance_quiet_rounds(&mut self, now: Time) -> bool {
         let (is_due, pause) = match self.quiet_rounds {
-            QuietRounds::Used => (false, FIRST_QUIET_PAUSE),
             // A flush has a round of its own, and a move relies on the version that it finds.
-            QuietRounds::Waiting { at, pause } if at <= now && !self.has_flush => (true, pause * 2),
-            QuietRounds::Unused | QuietRounds::Waiting { .. } => return false,
+            QuietRounds::Waiting { pause, .. } => (!self.has_flush, pause * 2),
+            QuietRounds::Needless | QuietRounds::Used => (false, FIRST_QUIET_PAUSE),
         };
         self.quiet_rounds = QuietRounds::Waiting { at: now + pause, pause };
         if is_due {

@@ -10,7 +10,9 @@ use crate::model::slice::Slice;
 use crate::model::time::Time;
 use crate::model::work_report::StayReason;
 use crate::owner::key_table::conditions::{Conditions, KeyRight, Pressure};
-use crate::owner::key_table::entry::{KeyEntry, KeyState, NamedKey, UnloadReason, bounds};
+use crate::owner::key_table::entry::{
+    EntryCounts, KeyEntry, KeyState, NamedKey, UnloadReason, bounds,
+};
 use crate::owner::key_table::{KeyLimit, KeyTable, StateHome};
 
 /// The most keys in one call, and the most bytes of their texts. Even with escapes, the body of a
@@ -98,33 +100,25 @@ impl<S: Clone> KeyTable<S> {
 
     /// Begins to unload the idle keys, with [`KeyLimit::Evict`], and makes room for new ones. This
     /// is the *sweep*, so it also retries the steps of the store that have failed.
+    ///
+    /// It reads only the keys whose time has come, unless new keys need room.
     pub fn unload_idle(&mut self, now: Time) {
         self.retry_store_work();
         self.look_for_hidden_changes(now);
         let KeyLimit::Evict { max_keys, idle_after } = self.limit else { return };
-        let used_room = self.count(KeyState::Loaded) + self.count(KeyState::Stale);
-        let is_crowded = used_room >= max_keys - max_keys / 10;
-
-        for (key, entry) in &mut self.keys {
-            match entry.state() {
-                _ if entry.is_unused() && now.since(entry.last_used) >= idle_after => {
-                    self.index.set(key, entry, KeyState::Due(UnloadReason::Idle));
-                }
-                KeyState::Stale | KeyState::Cleared if is_crowded || !entry.may_run_on(now) => {
-                    self.index.set(key, entry, KeyState::Due(UnloadReason::Lost));
-                    entry.runs_on_until = Time::ZERO;
-                }
-                _ => {}
-            }
-        }
+        let EntryCounts { loaded, stale, .. } = self.index.counts();
+        let is_crowded = loaded + stale >= max_keys - max_keys / 10;
+        self.evict_unused(|last_used| now.since(last_used) >= idle_after);
+        self.evict_stale(|until| is_crowded || until <= now);
 
         // Keys that can be loaded again go from nine tenths of the limit down to seven tenths,
         // before any new key has to wait.
-        let excess = || self.count(KeyState::Loaded).saturating_sub(max_keys / 10 * 7);
+        let EntryCounts { loaded, unused, .. } = self.index.counts();
+        let excess = loaded.saturating_sub(max_keys / 10 * 7).min(unused);
         match self.home {
             StateHome::Memory => self.make_room(now, max_keys),
-            StateHome::SelfSaved if is_crowded => self.evict_oldest(excess()),
-            StateHome::Store if is_crowded => self.evict_oldest(excess().min(FLUSHES_MAX)),
+            StateHome::SelfSaved if is_crowded => self.evict_oldest(excess),
+            StateHome::Store if is_crowded => self.evict_oldest(excess.min(FLUSHES_MAX)),
             StateHome::SelfSaved | StateHome::Store => {}
         }
     }
@@ -147,14 +141,14 @@ impl<S: Clone> KeyTable<S> {
                 continue;
             }
             if self.needs_flush(key) {
-                unflushed.extend((entry.users == 0).then(|| (key.clone(), reason)));
+                unflushed.extend((entry.users() == 0).then(|| (key.clone(), reason)));
                 continue;
             }
 
             // One bad key fails a whole call. So every other attempt has a key alone.
             let is_alone = entry.failures % 2 == 1;
             let fits = call.as_ref().is_none_or(|call| call.reason == reason && !is_alone);
-            if entry.users > 0 || now < entry.not_before || !fits {
+            if entry.users() > 0 || now < entry.not_before || !fits {
                 continue;
             }
             bytes += key.text.len();
@@ -225,13 +219,15 @@ impl<S: Clone> KeyTable<S> {
         let KeyState::Calling(reason) = entry.state() else { return };
         let is_evicted = outcome == CallOutcome::Evicted;
         let is_busy = outcome == CallOutcome::Busy;
-        entry.busy_calls = if is_busy { entry.busy_calls.saturating_add(1) } else { 0 };
-        if !is_evicted {
-            entry.failures = entry.failures.wrapping_add(u32::from(!is_busy));
-            entry.not_before = now + RETRY_AFTER;
-        }
-        // After a failed call the application may lack the key, so the store has to provide it.
-        let is_in_doubt = !is_busy && entry.stored.take().is_some();
+        let is_in_doubt = self.index.change(key, entry, |entry| {
+            entry.busy_calls = if is_busy { entry.busy_calls.saturating_add(1) } else { 0 };
+            if !is_evicted {
+                entry.failures = entry.failures.wrapping_add(u32::from(!is_busy));
+                entry.not_before = now + RETRY_AFTER;
+            }
+            // After a failed call the application may lack the key, so the store has to provide it.
+            !is_busy && entry.stored.take().is_some()
+        });
         if let Some(stored) = &mut entry.stored {
             // The application works on the key, and the result has to be saved too.
             stored.end_flush();
@@ -243,8 +239,7 @@ impl<S: Clone> KeyTable<S> {
             _ if is_evicted && std::mem::take(&mut entry.is_wanted) => KeyState::Cleared,
             _ if is_evicted && entry.may_run_on(now) => KeyState::Stale,
             _ if is_evicted => {
-                self.index.set_empty(entry, true);
-                self.keys.remove(key);
+                self.remove_key(key);
                 self.search.is_exhausted = false;
                 return;
             }
@@ -262,12 +257,12 @@ impl<S: Clone> KeyTable<S> {
 
     pub(super) fn set_state(&mut self, now: Time, key: &NamedKey, state: KeyState) {
         let entry = self.keys.get_mut(key).expect("the caller has found the key");
-        self.index.set(key, entry, state);
         if state == KeyState::Loaded {
             entry.last_used = now;
-            if entry.is_empty() && entry.users == 0 {
-                self.keys.remove(key);
-            }
+        }
+        self.index.set(key, entry, state);
+        if entry.is_unused() && entry.is_empty() {
+            self.remove_key(key);
         }
     }
 
@@ -275,8 +270,32 @@ impl<S: Clone> KeyTable<S> {
         self.keys.range(bounds(slice)).filter(|(_, entry)| entry.has_own_state())
     }
 
-    /// Begins to unload this many of the least recently used keys.
+    /// Begins to unload the unused keys whose last use was long enough ago.
+    fn evict_unused(&mut self, is_idle: impl Fn(Time) -> bool) {
+        while let Some(key) = self.index.last_uses().and_then(|it| it.first_if(&is_idle)) {
+            let entry = self.keys.get_mut(&key).expect("the index has only keys of the table");
+            if entry.is_unused() && is_idle(entry.last_used) {
+                self.index.set(&key, entry, KeyState::Due(UnloadReason::Idle));
+            }
+            self.index.relist(&key, entry);
+        }
+    }
+
+    /// Begins the last eviction of the keys that need not wait for an abandoned handler any more.
+    fn evict_stale(&mut self, is_over: impl Fn(Time) -> bool) {
+        while let Some(key) = self.index.stale().first_if(&is_over) {
+            let entry = self.keys.get_mut(&key).expect("the index has only keys of the table");
+            self.index.set(&key, entry, KeyState::Due(UnloadReason::Lost));
+            entry.runs_on_until = Time::ZERO;
+        }
+    }
+
+    /// Begins to unload this many of the least recently used keys. That reads all keys, which is
+    /// far quicker than to put the index into the order of their real last uses.
     fn evict_oldest(&mut self, count: usize) {
+        if count == 0 {
+            return;
+        }
         let mut unused: Vec<_> = self.keys.iter_mut().filter(|(_, it)| it.is_unused()).collect();
         if count < unused.len() {
             unused.select_nth_unstable_by_key(count, |(_, entry)| entry.last_used);
@@ -285,10 +304,6 @@ impl<S: Clone> KeyTable<S> {
         for (key, entry) in unused {
             self.index.set(key, entry, KeyState::Due(UnloadReason::Idle));
         }
-    }
-
-    fn count(&self, state: KeyState) -> usize {
-        self.keys.values().filter(|entry| entry.state() == state).count()
     }
 }
 

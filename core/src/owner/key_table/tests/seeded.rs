@@ -1,5 +1,6 @@
-//! Two tables under seeded faults. The model itself fails on a stale read, and on a key whose state
-//! is at two owners. `tests/rules/run` removes one rule at a time, to show that these tests notice.
+//! Two tables under seeded faults. The model itself fails on a stale read, on a key whose state is
+//! at two owners, and on an index that differs from its table. `tests/rules/run` removes one rule
+//! at a time, to show that these tests notice.
 
 use std::panic::catch_unwind;
 use std::time::Duration;

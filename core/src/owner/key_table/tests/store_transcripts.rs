@@ -6,6 +6,7 @@ use crate::model::generation::Generation;
 use crate::model::key_hash::SliceKey;
 use crate::model::slice::Slice;
 use crate::model::time::Time;
+use crate::owner::key_table::tests::full_scan::check_index;
 use crate::owner::key_table::{
     Conditions, Export, KeyLimit, KeyOrigin, KeyRight, KeyTable, NamedKey, Placement, Pressure,
     StateDigest, StateHome, StepResult, StoreStep,
@@ -39,6 +40,7 @@ fn run(steps: &str) -> String {
     for step in steps.split(", ") {
         let (verb, rest) = step.split_once(' ').unwrap_or((step, "-"));
         rig.step(verb, rest.as_bytes());
+        check_index(&rig.table);
         let report = rig.table.take_report();
         let reports = [("lost", !report.lost.is_empty()), ("went back", report.rewritten > 0)];
         rig.seen.extend(reports.iter().filter(|it| it.1).map(|it| it.0.to_owned()));
@@ -273,6 +275,12 @@ fn a_gate_looks_for_changes_by_timers_ever_less_often() {
     let used_again = "gate, write b, at 0, at 1, at 3, write c, at 4, ., timer d, at 5";
     assert_eq!(run_loaded(used_again), "5s, save d");
     assert_eq!(run_loaded("write b, at 0, ., timer c, at 1"), "1s", "a library sees each change");
+}
+
+#[test]
+fn a_flush_takes_the_place_of_a_quiet_round() {
+    let steps = "gate, write b, close, at 0, move?, run, ., timer c, at 1, stay, at 2, at 3";
+    assert_eq!(run_loaded(steps), "1s, 2s, 3s, save c");
 }
 
 #[test]

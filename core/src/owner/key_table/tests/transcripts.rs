@@ -6,6 +6,7 @@ use crate::model::generation::Generation;
 use crate::model::key_hash::SliceKey;
 use crate::model::slice::Slice;
 use crate::model::time::Time;
+use crate::owner::key_table::tests::full_scan::check_index;
 use crate::owner::key_table::{
     CallPace, Conditions, Export, KeyLimit, KeyOrigin, KeyRight, KeyTable, NamedKey, Placement,
     Pressure, ServerState, StateHome, UnloadCall, UnloadReason,
@@ -161,6 +162,7 @@ fn run_with(limit: KeyLimit, home: StateHome, steps: &str) -> String {
             seen.push(format!("{:?} {}", call.reason, names.join(" ")));
             calls.push(call);
         }
+        check_index(&table);
     }
     seen.join(", ")
 }
@@ -219,6 +221,13 @@ fn an_idle_key_is_evicted_only_under_a_lease_and_stays_if_the_hook_fails() {
     assert_eq!(run(9, "open a, ask b, wait, ask c, idle 2, ask b, ok, ask b"), "Idle b, b waits");
     assert_eq!(run(9, "ask a, lapse, idle 1, own, ask a"), "");
     assert_eq!(run(9, "ask a, idle 1, fail, ask a"), "Idle a");
+}
+
+#[test]
+fn a_key_is_idle_by_its_last_use() {
+    assert_eq!(run(9, "ask a b, wait, wait, ask a, idle 3, ok, idle 3"), "Idle b, Idle a");
+    let steps = "ask a, open a, idle 2, close a, idle 2, keys?, idle 2";
+    assert_eq!(run(9, steps), "1 of 1 loaded, Idle a");
 }
 
 #[test]

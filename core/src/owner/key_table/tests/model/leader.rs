@@ -1,6 +1,7 @@
 //! The model's leader and slicelets: who owns each key, and when a task learns of that.
 
 use super::{Assigned, Faults, KEYS, Task, World, slice};
+use crate::owner::key_table::tests::full_scan::check_index;
 use crate::owner::key_table::{KeyRight, Placement, Pressure};
 
 impl World {
@@ -71,6 +72,7 @@ impl World {
             self.settle(me, key, self.right(me, key) == KeyRight::Owned);
         }
         let task = &mut self.tasks[me];
+        check_index(&task.table);
         task.table.unload_idle(self.now);
         task.table
             .retain_offers(&task.known.keys.iter().filter_map(|it| it.moving_since).collect());
