@@ -40,11 +40,6 @@ const SWEEP_EVERY: Duration = Duration::from_millis(250);
 const BATCH_DELAY: Duration = Duration::from_millis(5);
 /// The most calls at once. Further keys wait for the next call.
 const CALLS_MAX: usize = 64;
-/// How long the last release waits for an application that evicts no further key, once the time for
-/// responses is over. The agent gives its server as long to stop.
-const LAST_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time between two counts of the keys in the last release.
-const COUNT_EVERY: Duration = Duration::from_millis(20);
 /// The requests that wait for the store are spread over this many signals by their keys. With one,
 /// each save would wake them all.
 const CHAIN_SIGNALS: usize = 256;
@@ -60,7 +55,7 @@ pub(super) struct ExportedState {
 }
 
 /// The keys in the application's memory.
-pub(super) struct LoadedKeys {
+pub struct LoadedKeys {
     pub(super) application: Arc<dyn Application>,
     pub(super) status: Arc<TaskStatus>,
     pub(super) limit_name: &'static str,
@@ -330,26 +325,6 @@ impl LoadedKeys {
         self.change(|table, _| slices.iter().for_each(|slice| table.remove(*slice, is_exclusive)));
     }
 
-    /// Waits until no key is left that the application may evict, or until it makes no progress.
-    pub(super) async fn until_all_evicted(&self, cut_at: Instant) {
-        let mut fewest = usize::MAX;
-        let mut progress_at = Instant::now();
-        loop {
-            let left = lock(&self.table).evictable(|key| self.status.right_to(key));
-            if left == 0 || self.is_given_up() {
-                return;
-            }
-            if left < fewest {
-                fewest = left;
-                progress_at = Instant::now();
-            } else if progress_at.max(cut_at).elapsed() >= LAST_RELEASE_TIMEOUT {
-                warn!(waited = ?LAST_RELEASE_TIMEOUT, "Hook evicts no more keys; ending the session anyway");
-                return;
-            }
-            sleep(COUNT_EVERY).await;
-        }
-    }
-
     /// Makes the calls that are due, for ever.
     pub(super) async fn run(self: &Arc<Self>) {
         let mut calls = JoinSet::new();
@@ -444,7 +419,7 @@ impl LoadedKeys {
         }
     }
 
-    fn is_given_up(&self) -> bool {
+    pub(super) fn is_given_up(&self) -> bool {
         self.status.conditions().is_given_up()
     }
 }

@@ -1,7 +1,14 @@
 //! The driver of a task's `KeyTable`, for the gate and for `Keyed<T>`. It is no stable API.
 //!
 //! The table decides what happens to each key. This module gives it the slicelet's events and the
-//! time, calls the [`Application`] and the [`Store`], and talks to other tasks.
+//! time, and does the I/O that it asks for. A [`KeyEngine`] has up to three parts for that:
+//!
+//! * [`LoadedKeys`] has the table, and tells the [`Application`] to *evict* keys from its memory.
+//!   That is all that an application needs if it saves its state by itself.
+//! * A [`Carrier`] *carries* the state of a key to its next owner, before the key is evicted.
+//! * A `Saver` *saves* each change in the job's database, the [`Store`]. It needs a carrier.
+//!
+//! The engine builds these parts, runs them, and admits requests.
 
 mod application;
 #[cfg(feature = "drivers")]
@@ -10,6 +17,7 @@ mod store_health;
 mod problem_log;
 mod status;
 mod loaded_keys;
+mod application_end;
 mod saving;
 mod saver;
 mod permit;
@@ -20,11 +28,8 @@ use std::sync::Arc;
 use futures_util::future::OptionFuture;
 use mandoline_core::owner::key_table::StateHome;
 use tokio::runtime::Handle;
-use tokio::time::Instant;
 use tracing::debug;
 
-use crate::key_engine::carry::Carrier;
-use crate::key_engine::loaded_keys::LoadedKeys;
 use crate::key_engine::saver::Saver;
 use crate::slicelet::{Builder, NotOwner};
 
@@ -38,10 +43,10 @@ pub use mandoline_core::owner::store::{Row, STORE_TIMEOUT, STORED_KEY_MAX_BYTES,
 pub use crate::key_engine::application::{
     Application, CALL_TIMEOUT, ExportError, HashedState, ImportError, Ownership, STATE_MAX_BYTES,
 };
-pub use crate::key_engine::carry::{CarryConfig, PeerGroup};
+pub use crate::key_engine::carry::{Carrier, CarryConfig, PeerGroup};
 #[cfg(feature = "drivers")]
 pub use crate::key_engine::job_store::open_job_store;
-pub use crate::key_engine::loaded_keys::KeyUse;
+pub use crate::key_engine::loaded_keys::{KeyUse, LoadedKeys};
 pub use crate::key_engine::permit::{ClosingSocket, LoadError, PauseEnd, Permit};
 pub use crate::key_engine::saving::WorkingCopy;
 pub use crate::key_engine::status::{KeyCounts, TaskStatus};
@@ -59,6 +64,12 @@ pub struct EngineConfig {
 }
 
 /// The keys of one application. Clones share it.
+///
+/// Its owner takes it through these steps:
+///
+/// 1. [`Self::configure`] connects it to a slicelet, and [`TaskStatus::register`] lets requests in.
+/// 2. [`Self::run`] works in the background, while each request asks [`Self::admit`] for a permit.
+/// 3. [`LoadedKeys::evict_rest`] or [`Self::note_application_end`] accounts for the last keys.
 #[derive(Clone)]
 pub struct KeyEngine {
     keys: Arc<LoadedKeys>,
@@ -67,7 +78,7 @@ pub struct KeyEngine {
 }
 
 impl KeyEngine {
-    /// Makes an engine. It needs [`Self::configure`], [`TaskStatus::register`] and [`Self::run`].
+    /// Makes an engine with the parts that the settings ask for.
     pub fn new(
         application: Arc<dyn Application>,
         status: Arc<TaskStatus>,
@@ -94,7 +105,28 @@ impl KeyEngine {
         Self { keys, carrier, saver }
     }
 
-    /// Sets a slicelet's callbacks. `runtime` is the one that runs [`Self::run`].
+    /// Returns the keys in the application's memory.
+    pub fn keys(&self) -> &LoadedKeys {
+        &self.keys
+    }
+
+    /// Returns the carrier, if state moves with its keys.
+    pub const fn carrier(&self) -> Option<&Carrier> {
+        self.carrier.as_ref()
+    }
+
+    /// Returns true if state moves with its keys.
+    pub const fn carries(&self) -> bool {
+        self.carrier.is_some()
+    }
+
+    /// Returns true if state is saved in a store.
+    pub const fn has_store(&self) -> bool {
+        self.saver.is_some()
+    }
+
+    /// Sets a slicelet's callbacks. They run on other threads, and wait there for `runtime`, which
+    /// has to be the one that runs [`Self::run`].
     pub fn configure(&self, builder: Builder, runtime: Handle) -> Builder {
         let [finish_keys, release_keys, remove_keys] = [&self.keys; 3].map(Arc::clone);
         let [finish_runtime, release_runtime] = [&runtime; 2].map(Handle::clone);
@@ -142,6 +174,7 @@ impl KeyEngine {
 
         let _waiting = self.carrier.as_ref().map(|carrier| carrier.note_waiting(key.hash));
         loop {
+            // Listen before the attempt, so that no change can come between it and the wait.
             let changed = self.keys.changed();
             let permit = Permit::acquire(&self.keys.status, key.hash).await?;
             if let Some(permit) = permit.enter(&self.keys, key) {
@@ -159,64 +192,11 @@ impl KeyEngine {
         self.keys.until(|table| table.has_no_room_for(key, before)).await;
     }
 
-    /// Lets the application evict the keys that no other task has taken, and counts the rest as
-    /// lost. Call this after [`TaskStatus::finish_requests`], while the session lasts.
-    pub async fn evict_rest(&self, cut_at: Instant) {
-        self.keys.until_all_evicted(cut_at).await;
-        self.lose_all();
-    }
-
-    /// Counts all state that is still here as lost.
-    pub fn lose_all(&self) {
-        self.keys.change(|table, _| table.lose_all());
-    }
-
-    /// Does the same for an application that has ended, so the keys on their way to it count too.
+    /// Counts the keys of an application that has ended as lost, and those on their way to it.
     pub fn note_application_end(&self) {
         if let Some(carrier) = &self.carrier {
             carrier.lose_staged();
         }
-        self.lose_all();
-    }
-
-    /// Looks for the keys that have ended with a worker process, although the application goes on.
-    pub fn note_worker_replaced(&self) {
-        self.keys.change(|table, _| table.note_process_replaced());
-    }
-
-    /// Returns true if the application's end would lose state.
-    pub fn has_state(&self) -> bool {
-        self.keys.with(|table, _| table.keys_at_risk() > 0)
-    }
-
-    /// Keeps up to this many bytes of the state that a reload brings, each key's until its first
-    /// request. Drops the state that was kept before.
-    pub fn reset_spares(&self, room_bytes: usize) {
-        self.keys.with(|table, _| table.reset_spares(room_bytes));
-    }
-
-    /// Returns true if some keys could still move with their state after the application's end.
-    pub fn has_spares(&self) -> bool {
-        self.keys.with(|table, _| table.has_spares())
-    }
-
-    /// Returns true if state moves with its keys.
-    pub const fn carries(&self) -> bool {
-        self.carrier.is_some()
-    }
-
-    /// Returns true if state is saved in a store.
-    pub const fn has_store(&self) -> bool {
-        self.saver.is_some()
-    }
-
-    /// Returns the latest reason why a key's state could not leave.
-    pub fn last_problem(&self) -> Option<String> {
-        self.carrier.as_ref()?.last_problem()
-    }
-
-    /// Returns when and why the application has last failed to import another task's key.
-    pub fn last_refusal(&self) -> Option<(Instant, String)> {
-        self.carrier.as_ref()?.last_refusal()
+        self.keys.change(|table, _| table.lose_all());
     }
 }

@@ -69,7 +69,7 @@ pub struct CarryConfig {
 
 /// Both sides of a task's moves. Clones share it.
 #[derive(Clone)]
-pub(super) struct Carrier {
+pub struct Carrier {
     keys: Arc<LoadedKeys>,
     peers: Arc<Peers>,
     sender: Arc<Sender>,
@@ -141,11 +141,13 @@ impl Carrier {
         self.keys.change(|table, now| table.lose_staged(now));
     }
 
-    pub(super) fn last_problem(&self) -> Option<String> {
+    /// Returns the latest reason why a key's state could not leave.
+    pub fn last_problem(&self) -> Option<String> {
         self.sender.problems.last()
     }
 
-    pub(super) fn last_refusal(&self) -> Option<(Instant, String)> {
+    /// Returns when and why the application has last failed to import another task's key.
+    pub fn last_refusal(&self) -> Option<(Instant, String)> {
         self.member.receiver.last_refusal()
     }
 

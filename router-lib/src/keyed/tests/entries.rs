@@ -58,7 +58,7 @@ async fn a_panic_in_an_unchecked_update_locks_its_key_until_the_value_is_removed
     assert_eq!((panicked, old.task().losses()), (Err(Error::ValueLost), (1, 0)));
 
     old.task().begin_drain();
-    let problem = || old.task().engine.last_problem().unwrap_or_default();
+    let problem = || old.task().last_move_problem().unwrap_or_default();
     until(&service, || problem().contains("half changed")).await;
     until(&service, || new.slicelet().owns(b"bob") && old.slicelet().owns(b"ann")).await;
     assert_eq!(get(&new, "bob").await, Ok(1));

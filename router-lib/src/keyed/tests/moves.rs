@@ -111,7 +111,7 @@ async fn a_value_that_cannot_move_is_served_until_it_can() {
         set(&old, "ann", Faulty(fault.into())).await.unwrap();
         set(&old, "bob", good.clone()).await.unwrap();
         old.task().begin_drain();
-        let problem = || old.task().engine.last_problem().unwrap_or_default();
+        let problem = || old.task().last_move_problem().unwrap_or_default();
         until(&service, || problem().contains(cause)).await;
         until(&service, || new.slicelet().owns(b"bob") && old.slicelet().owns(b"ann")).await;
         assert_eq!(get(&new, "bob").await.unwrap(), good);
