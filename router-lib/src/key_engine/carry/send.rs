@@ -79,12 +79,6 @@ impl Sender {
     }
 
     async fn attempt(&self, hand_off: &Move, ranges: &[Slice]) -> Result<EvictionOutcome, String> {
-        // A leader cancels such a move too, unless it is older than 0.1.1.
-        if hand_off.to.info.abilities.state.lacks_store_of(&hand_off.from.info.abilities.state) {
-            let task = &hand_off.to.info.name;
-            return Err(format!("task {task} does not use this task's store: give it the same"));
-        }
-
         let began = Instant::now();
         let running = self.priority.add_batch(ranges);
         let mut batch = self.export(ranges, &running).await?;
