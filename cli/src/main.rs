@@ -121,8 +121,6 @@ enum CliCommand {
     Reload(mandoline_agent::ReloadArgs),
     #[command(name = mandoline_agent::REAPER_COMMAND, hide = true)]
     Reaper(mandoline_agent::ReaperArgs),
-    #[command(hide = true)]
-    Probe(mandoline_agent::ProbeArgs),
     Distributor(Box<mandoline_distributor_process::DistributorArgs>),
     Picker(Box<mandoline_picker::PickerArgs>),
     #[command(subcommand)]
@@ -220,8 +218,7 @@ fn read_arguments() -> Cli {
     let is_empty = |name: &OsStr| std::env::var_os(name).is_some_and(|value| value.is_empty());
     let command = with_aliases(without_empty_variables(Cli::command(), is_empty));
     let command = command_groups::with_groups(command);
-    let mut args: Vec<OsString> = std::env::args_os().collect();
-    mandoline_agent::ProbeArgs::strip_version_flag(&mut args);
+    let args: Vec<OsString> = std::env::args_os().collect();
     let matches = command
         .clone()
         .try_get_matches_from(&args)
@@ -290,7 +287,6 @@ fn start(cli: Cli) -> Result<ExitCode, UserError> {
             CliCommand::Reaper(_) => unreachable!("it has run without a runtime"),
             CliCommand::Agent(args) => Box::pin(mandoline_agent::run(*args)).await,
             CliCommand::Reload(args) => Box::pin(args.run()).await,
-            CliCommand::Probe(args) => Box::pin(args.run()).await,
             CliCommand::Distributor(args) => {
                 Box::pin(mandoline_distributor_process::run(*args)).await
             }
@@ -408,7 +404,6 @@ mod tests {
             "proxy schema",
             "agent",
             "reload",
-            "probe",
             "distributor",
             "picker",
             "demo task",

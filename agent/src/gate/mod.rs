@@ -302,7 +302,7 @@ impl Gate {
     pub(crate) async fn release_rest(&self, cut_at: Instant) {
         self.task().finish_requests(cut_at).await;
         if let Some(engine) = self.engine() {
-            engine.store_rest(cut_at).await;
+            engine.keys().evict_rest(cut_at).await;
         }
         self.lose_live_keys();
     }
@@ -342,7 +342,7 @@ impl Gate {
     /// The next offer may be minutes away.
     pub(crate) fn refuses_memory(&self) -> bool {
         let has_taken_none = self.setup.counts.carried_keys.load(Ordering::Relaxed) == 0;
-        let refusal = self.engine().and_then(KeyEngine::last_refusal);
+        let refusal = self.engine().and_then(|it| it.carrier()?.last_refusal());
         refusal.is_some_and(|(at, _)| has_taken_none || at.elapsed() < FAILING_FOR)
     }
 
@@ -448,7 +448,7 @@ impl Gate {
 
     /// Returns why the server has last failed to take a key's memory.
     pub(crate) fn refusal(&self) -> Option<String> {
-        self.engine()?.last_refusal().map(|(_, why)| why)
+        self.engine()?.carrier()?.last_refusal().map(|(_, why)| why)
     }
 
     /// Returns true if the leader has left the server no key. One without a leader may get its keys
@@ -469,7 +469,7 @@ impl Gate {
     /// Describes the work that holds the server's keys up.
     pub(crate) fn waits_for(&self) -> Option<String> {
         let work = self.task().slicelet()?.waits_for();
-        match (work, self.engine().and_then(KeyEngine::last_problem)) {
+        match (work, self.engine().and_then(|it| it.carrier()?.last_problem())) {
             (Some(work), Some(why)) => Some(format!("{work}; the last failure: {why}")),
             (None, Some(why)) => Some(format!("keys; the last failure: {why}")),
             (work, None) => work,

@@ -43,7 +43,7 @@ impl Gate {
         self.state().is_on_trial.store(has_trial, Ordering::Relaxed);
         // With a store, the keys of a crashed server lose nothing anyway.
         if let Some(engine) = self.engine().filter(|it| !it.has_store()) {
-            engine.reset_spares(SPARES_MAX_BYTES);
+            engine.keys().reset_spares(SPARES_MAX_BYTES);
         }
     }
 
@@ -57,7 +57,7 @@ impl Gate {
     pub(crate) fn end_reload(&self) {
         self.end_trial();
         if let Some(engine) = self.engine() {
-            engine.reset_spares(0);
+            engine.keys().reset_spares(0);
         }
     }
 
@@ -139,14 +139,14 @@ impl Gate {
     /// take their spares along. Call this before the session ends, because only an owner can carry
     /// state.
     pub(crate) async fn return_spares(&self) {
-        let Some(engine) = self.engine().filter(|it| it.has_spares()) else { return };
+        let Some(engine) = self.engine().filter(|it| it.keys().has_spares()) else { return };
         info!("New server has ended; moving the keys that had no request back with their state");
         self.task().change(|conditions| conditions.has_server_ended = true);
         self.set_standing(Standing::Rejected);
 
         let mut least_space = u128::MAX;
         let mut progress_at = Instant::now();
-        while (engine.has_state() || !self.has_no_keys())
+        while (engine.keys().has_state() || !self.has_no_keys())
             && !self.other_slicelets().is_empty()
             && progress_at.elapsed() < RETURN_TIMEOUT
         {

@@ -120,7 +120,7 @@ pub(super) async fn watch_replacements(
                 "Server has lost its worker process, which had the state of its keys; read the server's log"
             );
         }
-        engine.note_worker_replaced();
+        engine.keys().note_worker_replaced();
     }
 }
 

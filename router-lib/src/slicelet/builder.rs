@@ -13,7 +13,7 @@ use mandoline_core::model::report::Size;
 use mandoline_core::model::slice::Slice;
 use mandoline_core::model::task::PullKey;
 use mandoline_core::model::work_report::StayingKey;
-use mandoline_core::owner::finishing::{StickyLimits, StoreOutcome};
+use mandoline_core::owner::finishing::{EvictionOutcome, StickyLimits};
 use mandoline_distributor::connect::Connector;
 use mandoline_proto::task_secret::TaskSecret;
 use tokio::runtime::Handle;
@@ -288,7 +288,7 @@ impl Builder {
             let staying = call(ranges).inspect_err(
                 |error| tracing::warn!(%error, "The callback on_finish failed; its keys stay"),
             )?;
-            Ok(StoreOutcome { staying, rest: None })
+            Ok(EvictionOutcome { staying, rest: None })
         }));
         self.finish_within.get_or_insert(DEFAULT_FINISH_WITHIN);
         self
@@ -300,7 +300,7 @@ impl Builder {
     pub fn on_carry(
         mut self,
         key: PullKey,
-        call: impl Fn(&[Slice]) -> io::Result<StoreOutcome> + Send + Sync + 'static,
+        call: impl Fn(&[Slice]) -> io::Result<EvictionOutcome> + Send + Sync + 'static,
     ) -> Self {
         self.calls.finish = Some(Arc::new(call));
         self.carry_key = Some(key);

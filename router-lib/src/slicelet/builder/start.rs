@@ -122,7 +122,7 @@ impl Builder {
         let state_path = match (&self.movable, self.carry_key) {
             (Some(_), _) => StatePath::Transfer,
             (None, Some(_)) => StatePath::Carry,
-            (None, None) => StatePath::Store,
+            (None, None) => StatePath::Eviction,
         };
         owned.work =
             self.finish_within.map(|within| KeyWork::new(within, state_path, self.clock.clone()));
