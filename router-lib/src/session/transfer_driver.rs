@@ -14,7 +14,7 @@ use std::time::Duration;
 use mandoline_core::model::assignment::Assignment;
 use mandoline_core::model::hand_off::HandOffId;
 use mandoline_core::model::name::JobName;
-use mandoline_core::model::task::{SessionId, Task};
+use mandoline_core::model::task::SessionId;
 use mandoline_core::owner::lease::IncomingSlice;
 use mandoline_distributor::connect::Connector;
 use mandoline_proto::task_secret::PullKeyPair;
