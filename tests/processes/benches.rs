@@ -50,20 +50,9 @@ fn handoff_never_finds_two_owners() {
 }
 
 #[test]
-fn moving_fails_no_request() {
-    let flags = "moving --tasks 4 --clients 3 --rate 150 --moves 5 --seconds 4";
-    check(flags, &["/failed"], &["/requests", "/moves_per_s/mean"]);
-}
-
-#[test]
 fn rolling_fails_no_request() {
     let failed = ["/exclusive/failed", "/affinity/failed"];
     check("rolling --tasks 2 --rate 100 --keys 100", &failed, &["/exclusive/requests"]);
-}
-
-#[test]
-fn pause_fails_no_request() {
-    check("pause --requests 20 --down 1 --over 1 --leaves 2", &["/failed"], &["/asked"]);
 }
 
 #[test]
@@ -96,11 +85,6 @@ fn backhaul_forwards_a_large_body_in_little_memory() {
         assert!(found["owner_hears_ms"][way].is_f64(), "{way}: {found}");
         assert!(found["client_hears_ms"][way].is_f64(), "{way}: {found}");
     }
-}
-
-#[test]
-fn stub_gives_figures() {
-    check("stub --pairs 3 --calls 10", &[], &["/plain_us", "/sharded_us"]);
 }
 
 #[test]
@@ -149,12 +133,6 @@ fn flood_leaves_memory_bounded_and_other_clients_served() {
     for (name, effect) in floods {
         assert!(effect["more_kib"].as_u64().unwrap() <= 64 << 10, "{name}: {found}");
     }
-}
-
-#[test]
-fn limits_gives_figures() {
-    let positive = ["/before/admitted", "/after_kill/admitted", "/before/at_a_time/mean"];
-    check("limits --proxies 2 --clients 20 --seconds 10", &[], &positive);
 }
 
 #[test]

@@ -14,18 +14,18 @@ use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
-use mandoline::Clerk;
 use mandoline::http::channel::Channel;
 use mandoline::http::key::KeyFrom;
 use mandoline::http::route::{Idempotent, RouteLayer, Routing};
 use mandoline_core::model::spec::JobSpec;
 use mandoline_dev::bench::processes::{Cluster, ProxyOptions};
+use mandoline_proto::pb;
 use mandoline_tests::http::ask;
 use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::two_tasks::Scene;
-use mandoline_tests::wait::{TEST_TIMEOUT, until};
+use mandoline_tests::wait::{TEST_TIMEOUT, eventually, until};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
@@ -203,6 +203,64 @@ async fn tasks_come_leave_and_crash_and_no_caller_sees_an_error() {
 
 /// The moves of all keys from one task to the other.
 const MOVES: usize = 12;
+
+/// Reads from the sample service through the routing layer, and returns the task that responds.
+async fn read_by_layer(handle: CallerHandle, clerk: Clerk) -> CallResults {
+    let client = Client::builder(TokioExecutor::new()).build_http();
+    let routing = Routing::with_timeout(clerk, KeyFrom::header(KEY), DEADLINE);
+    let client = RouteLayer::from(routing).layer(client);
+    keep_calling(handle, async move |key| {
+        let response = client.clone().oneshot(get(format!("/kv/{key}"), &key)).await;
+        let response = response.map_err(|error| format!("{error:?}"))?;
+        // Nothing is written, so the owner responds with a cache miss.
+        match response.status() {
+            StatusCode::NOT_FOUND => Ok(format!("{:?}", response.headers().get("mandoline-task"))),
+            status => Err(status.to_string()),
+        }
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_of_an_exclusive_job_move_to_and_fro_and_no_caller_sees_an_error() {
+    let spec = JobSpec {
+        consistency: Consistency::Exclusive,
+        // The next round applies a pin.
+        balance_every: Duration::from_millis(500),
+        ..JobSpec::new("kv".parse().unwrap())
+    };
+    let cluster = cluster_with_job(1, &(&spec).into()).await;
+    let tasks = cluster.start_tasks(2).unwrap();
+    cluster.served("kv", tasks.len(), TEST_TIMEOUT).await.unwrap();
+    let clerk = Clerk::builder("kv").sources(cluster.addresses()).start().unwrap();
+    clerk.ready().await;
+    let handle = CallerHandle::default();
+    let caller = tokio::spawn(read_by_layer(handle.clone(), clerk.clone()));
+
+    for task in tasks.iter().cycle().take(MOVES) {
+        let slice = Some(Slice::FULL.into());
+        let pin = pb::PinSliceRequest { job: "kv".to_owned(), slice, task: task.name.clone() };
+        cluster.admin(0).pin_slice(pin).await.unwrap();
+        let has_all_keys = async |_: &Cluster| {
+            let assignment = clerk.assignment()?;
+            let mut tasks = assignment.tasks.iter();
+            let (session, _) = tasks.find(|(_, known)| known.info.name.as_str() == task.name)?;
+            let mut slices = assignment.slices.iter().map(|(_, slice)| slice);
+            slices
+                .all(|it| it.transit.is_none() && it.replicas.of(*session).is_some())
+                .then_some(())
+        };
+        cluster.until("all keys to move", TEST_TIMEOUT, has_all_keys).await.unwrap();
+
+        let answers = || handle.answers.load(Ordering::Relaxed);
+        let before = answers();
+        eventually("a response of the new owner", || (answers() > before + 1).then_some(())).await;
+    }
+    handle.stop.cancel();
+    let results = caller.await.unwrap();
+    assert!(results.errors.is_empty(), "{results:?}");
+    assert_eq!(results.answers.len(), tasks.len(), "{results:?}");
+}
 
 /// Writes growing numbers to a key, and reads after each write. Returns the reads of an older
 /// number than the last acknowledged one. A cache miss does not count.

@@ -162,12 +162,6 @@ fn benches_refuse_sizes_that_make_no_sense() {
     for (words, why) in [
         ("bench handoff --moves 0", "0 is not in 1..=10000"),
         ("bench handoff --state-kib 65537", "65537 is not in 0..=65536"),
-        ("bench moving --tasks 1", "1 is not in 2..=100"),
-        ("bench moving --tasks 101", "101 is not in 2..=100"),
-        ("bench moving --clients 0", "0 is not in 1..=100"),
-        ("bench moving --rate 0", "0 is not in 1..=100000"),
-        ("bench moving --moves 101", "101 is not in 0..=100"),
-        ("bench moving --seconds 0", "0 is not in 1..=3600"),
         ("bench crash --kills 0", "0 is not in 1..=1000"),
         ("bench rolling --tasks 1", "1 is not in 2..=50"),
         ("bench rolling --keys 99", "99 is not in 100..=1000000"),

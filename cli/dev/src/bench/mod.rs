@@ -6,20 +6,16 @@ mod interruptible;
 mod metrics_page;
 mod failover;
 mod handoff;
-mod moving_slices;
 mod rolling;
-mod pause;
 mod crash;
 mod reaction;
 mod route;
 mod echo;
 mod same_owner;
 mod backhaul;
-mod stub;
 mod proxy;
 mod caches;
 mod flood;
-mod limits;
 mod overload;
 mod fleet;
 mod soak;
@@ -41,21 +37,17 @@ pub struct BenchArgs {
 enum BenchCommand {
     Failover(failover::FailoverArgs),
     Handoff(handoff::HandoffArgs),
-    Moving(moving_slices::MovingArgs),
     Rolling(rolling::RollingArgs),
-    Pause(pause::PauseArgs),
     Crash(crash::CrashArgs),
     Reaction(reaction::ReactionArgs),
     Route(route::RouteArgs),
     Same(same_owner::SameArgs),
     Backhaul(backhaul::BackhaulArgs),
-    Stub(stub::StubArgs),
     Proxy(proxy::ProxyBenchArgs),
     #[command(hide = true)]
     Origin(proxy::origin::OriginArgs),
     Caches(caches::CachesArgs),
     Flood(flood::FloodArgs),
-    Limits(limits::LimitsArgs),
     Overload(overload::OverloadArgs),
     Fleet(fleet::FleetArgs),
     Soak(soak::SoakArgs),
@@ -72,20 +64,16 @@ async fn run_bench(command: BenchCommand) -> Result<ExitCode, UserError> {
     match command {
         BenchCommand::Failover(args) => failover::run(args).await,
         BenchCommand::Handoff(args) => handoff::run(args).await,
-        BenchCommand::Moving(args) => moving_slices::run(args).await,
         BenchCommand::Rolling(args) => rolling::run(args).await,
-        BenchCommand::Pause(args) => pause::run(args).await,
         BenchCommand::Crash(args) => crash::run(args).await,
         BenchCommand::Reaction(args) => reaction::run(args).await,
         BenchCommand::Route(args) => route::run(args).await,
         BenchCommand::Same(args) => same_owner::run(args).await,
         BenchCommand::Backhaul(args) => backhaul::run(args).await,
-        BenchCommand::Stub(args) => stub::run(args).await,
         BenchCommand::Proxy(args) => proxy::run(args).await,
         BenchCommand::Origin(args) => proxy::origin::run(args).await,
         BenchCommand::Caches(args) => caches::run(args).await,
         BenchCommand::Flood(args) => flood::run(args).await,
-        BenchCommand::Limits(args) => limits::run(args).await,
         BenchCommand::Overload(args) => overload::run(args).await,
         BenchCommand::Fleet(args) => fleet::run(args).await,
         BenchCommand::Soak(args) => soak::run(args).await,

@@ -22,24 +22,12 @@ pub(crate) struct RawClient {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RawResponse {
     pub(crate) status: u16,
-    /// The generation of the task's assignment, if the response names it.
-    generation: Option<Generation>,
-    is_in_transit: bool,
 }
 
 impl RawResponse {
     /// Returns true if the task served the key, with or without a value.
     pub(crate) const fn is_served(self) -> bool {
         matches!(self.status, 200 | 204 | 404)
-    }
-
-    /// Returns the refusal if another attempt may succeed.
-    pub(crate) fn refusal(self) -> Option<Refusal> {
-        match (self.status, self.generation?) {
-            (421, generation) => Some(Refusal::NotOwner(generation)),
-            (503, generation) if self.is_in_transit => Some(Refusal::InTransit(generation)),
-            _ => None,
-        }
     }
 }
 
@@ -73,7 +61,7 @@ impl RawClient {
     }
 
     /// Sends a request once, and drops the connection after an error.
-    pub(crate) async fn send_once(
+    async fn send_once(
         &mut self,
         method: &str,
         key: &str,
@@ -131,17 +119,9 @@ fn parse_head(bytes: &[u8]) -> anyhow::Result<Option<(RawResponse, usize)>> {
     let mut lines = std::str::from_utf8(&bytes[..end])?.split("\r\n");
     let first = lines.next().unwrap_or_default();
     let status = first.split(' ').nth(1).context("an answer has a status")?.parse()?;
-    let mut response = RawResponse { status, generation: None, is_in_transit: false };
-    let mut length = 0;
-    for (name, value) in lines.filter_map(|line| line.split_once(": ")) {
-        match name {
-            "content-length" => length = value.parse::<usize>()?,
-            "mandoline-generation" => response.generation = Some(value.parse()?),
-            "mandoline-transit" => response.is_in_transit = true,
-            _ => {}
-        }
-    }
-    Ok(Some((response, end + 4 + length)))
+    let length = lines.find_map(|line| line.strip_prefix("content-length: "));
+    let length: usize = length.map_or(Ok(0), str::parse)?;
+    Ok(Some((RawResponse { status }, end + 4 + length)))
 }
 
 #[cfg(test)]
@@ -156,26 +136,8 @@ mod tests {
     fn an_answer_is_read_once_its_head_is_there() {
         assert_eq!(parse_head(b"HTTP/1.1 200 OK\r\n").unwrap(), None);
         let (response, total_bytes) = read("HTTP/1.1 200 OK\r\ncontent-length: 7\r\n\r\n");
-        assert_eq!((response.is_served(), response.refusal(), total_bytes), (true, None, 45));
+        assert_eq!((response.is_served(), total_bytes), (true, 45));
         assert!(parse_head(b"HTTP/1.1\r\n\r\n").is_err());
         assert!(parse_head(b"HTTP/1.1 200 OK\r\ncontent-length: x\r\n\r\n").is_err());
-    }
-
-    #[test]
-    fn refusals_are_told_from_failures() {
-        let generation = Generation { incarnation: 1, number: 7 };
-        for (head, refusal) in [
-            ("421 X\r\nmandoline-generation: 1.7", Some(Refusal::NotOwner(generation))),
-            (
-                "503 X\r\nmandoline-generation: 1.7\r\nmandoline-transit: 1.6@0",
-                Some(Refusal::InTransit(generation)),
-            ),
-            ("503 X\r\nmandoline-generation: 1.7", None),
-            ("500 X", None),
-        ] {
-            let (response, _) = read(&format!("HTTP/1.1 {head}\r\n\r\n"));
-            assert!(!response.is_served());
-            assert_eq!(response.refusal(), refusal, "{head}");
-        }
     }
 }

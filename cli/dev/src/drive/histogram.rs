@@ -31,20 +31,6 @@ impl Histogram {
         self.max = self.max.max(took);
     }
 
-    /// Adds another histogram.
-    pub(crate) fn add(&mut self, other: &Self) {
-        for (count, more) in self.counts.iter_mut().zip(&other.counts) {
-            *count += more;
-        }
-        self.total += other.total;
-        self.max = self.max.max(other.max);
-    }
-
-    /// Returns the number of latencies.
-    pub(crate) const fn count(&self) -> u64 {
-        self.total
-    }
-
     /// Returns a quantile, rounded up to the end of its bucket, or zero without latencies.
     pub(crate) fn quantile(&self, share: f64) -> Duration {
         let rank = ((share * self.total as f64).ceil() as u64).clamp(1, self.total.max(1));
@@ -121,9 +107,6 @@ mod tests {
             assert!((expected..=expected * 1.07).contains(&got), "{share}: {got}");
         }
         histogram.record(Duration::from_secs(5));
-        assert_eq!((histogram.count(), histogram.max()), (1_001, Duration::from_secs(5)));
-        let mut both = histogram.clone();
-        both.add(&histogram);
-        assert_eq!((both.count(), both.quantile(0.5)), (2_002, histogram.quantile(0.5)));
+        assert_eq!(histogram.max(), Duration::from_secs(5));
     }
 }

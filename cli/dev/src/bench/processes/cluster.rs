@@ -249,7 +249,7 @@ impl Cluster {
     }
 
     /// Starts `count` tasks of the sample service, named `kv-0`, `kv-1` and so on.
-    pub(crate) fn start_tasks(&self, count: usize) -> anyhow::Result<Vec<TaskProcess>> {
+    pub fn start_tasks(&self, count: usize) -> anyhow::Result<Vec<TaskProcess>> {
         (0..count).map(|index| self.start_task(&format!("kv-{index}"))).collect()
     }
 
