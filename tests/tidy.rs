@@ -34,6 +34,8 @@ const FORBIDDEN: &[(&str, &[&str])] = &[
         "mandoline-agent",
         &["mandoline-assigner", "mandoline-sim", "mandoline-proxy", "mandoline-shield"],
     ),
+    // The binary that is shipped has no bench and no harness.
+    ("mandoline-cli", &["mandoline-lab", "mandoline-tests"]),
     ("mandoline-picker", &["mandoline-assigner", "mandoline-sim", "mandoline-proxy"]),
 ];
 
@@ -322,9 +324,14 @@ fn openraft_is_named_in_one_folder_only() {
 #[test]
 fn no_test_file_is_forgotten() {
     let mut forgotten = Vec::new();
-    for target in
-        ["cli/tests/cli", "tests/examples", "tests/processes", "tests/schemas", "tests/store"]
-    {
+    for target in [
+        "cli/tests/cli",
+        "lab/tests/processes",
+        "tests/examples",
+        "tests/processes",
+        "tests/schemas",
+        "tests/store",
+    ] {
         let folder = root().join(target);
         let declared = children(&read(&folder.join("main.rs")));
         for path in files(&folder, ".rs") {

@@ -10,7 +10,7 @@ pub(crate) const GROUPS: [(&str, &[&str]); 7] = [
     ("Manage proxies", &["config", "pause", "purge", "shield"]),
     ("Manage the cluster", &["cluster", "access", "snapshot"]),
     ("Run one process", &["agent", "proxy", "assigner", "distributor", "picker"]),
-    ("Tools", &["sim", "bench", "demo", "completions"]),
+    ("Tools", &["sim", "demo", "completions"]),
 ];
 
 /// Replaces the one list of commands in the help by the groups.

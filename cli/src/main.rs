@@ -125,7 +125,6 @@ enum CliCommand {
     Picker(Box<mandoline_picker::PickerArgs>),
     #[command(subcommand)]
     Demo(DemoCommand),
-    Bench(mandoline_dev::bench::BenchArgs),
     Sim(mandoline_dev::sim::SimArgs),
     Completions(shell_files::CompletionsArgs),
     #[command(hide = true)]
@@ -292,7 +291,6 @@ fn start(cli: Cli) -> Result<ExitCode, UserError> {
             }
             CliCommand::Picker(args) => Box::pin(mandoline_picker::run(*args)).await,
             CliCommand::Demo(DemoCommand::Task(args)) => mandoline_dev::demo_task::run(*args).await,
-            CliCommand::Bench(command) => mandoline_dev::bench::run(command).await,
             CliCommand::Sim(command) => mandoline_dev::sim::run(command).await,
             CliCommand::Completions(args) => Ok(shell_files::completions(args, Cli::command())),
             CliCommand::Man(args) => shell_files::man(&args, Cli::command()),
@@ -407,8 +405,6 @@ mod tests {
             "distributor",
             "picker",
             "demo task",
-            "bench origin",
-            "bench echo",
             "sim sensitivity",
             "completions",
             "man",

@@ -1,4 +1,4 @@
-//! `mandoline bench crash`: how long the slices of an exclusive job have no owner after their task
+//! `mandoline-lab crash`: how long the slices of an exclusive job have no owner after their task
 //! is killed.
 //!
 //! No other task may serve them before the dead owner's lease ends, because only the lease proves
@@ -8,6 +8,7 @@
 //! another task, for keys in all of the owner's slices. The first response must not come too early,
 //! and the last one ends the outage.
 
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -16,13 +17,13 @@ use clap::Args;
 use mandoline_core::model::spec::{Consistency, JobSpec};
 use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
+use mandoline_tests::cluster::{Cluster, START_WITHIN, TaskProcess};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::bench::interruptible::{STOPPED, failed, until_stopped};
-use crate::bench::processes::{Cluster, START_WITHIN, TaskProcess};
-use crate::bench::raw_client::RawClient;
+use crate::interruptible::{STOPPED, failed, until_stopped};
 use crate::quantile::nearest_index;
+use crate::raw_client::RawClient;
 
 /// Kills owners of an exclusive job, and measures how long their slices have no owner
 ///
@@ -30,7 +31,7 @@ use crate::quantile::nearest_index;
 /// directory. They stop with this command. The lease is 2 s, the heartbeat 500 ms. Exits with 1 if
 /// another task served a slice before its dead owner's lease could be over.
 ///
-/// Example: mandoline bench crash --kills 20 --json
+/// Example: mandoline-lab crash --kills 20 --json
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct CrashArgs {
@@ -43,8 +44,8 @@ pub(crate) struct CrashArgs {
 }
 
 /// Runs the benchmark until its end or a signal.
-pub(crate) async fn run(args: CrashArgs) -> Result<ExitCode, UserError> {
-    let Some(results) = until_stopped(measure(&args)).await? else {
+pub(crate) async fn run(args: CrashArgs, program: &Path) -> Result<ExitCode, UserError> {
+    let Some(results) = until_stopped(measure(&args, program)).await? else {
         return Ok(ExitCode::from(STOPPED));
     };
     let CrashResults { mut outages, under_new_leader } = results;
@@ -103,8 +104,8 @@ struct CrashResults {
     under_new_leader: Vec<Outage>,
 }
 
-async fn measure(args: &CrashArgs) -> anyhow::Result<CrashResults> {
-    let cluster = Cluster::start(&std::env::current_exe()?, 3).await?;
+async fn measure(args: &CrashArgs, program: &Path) -> anyhow::Result<CrashResults> {
+    let cluster = Cluster::start(program, 3).await?;
     let spec = JobSpec {
         consistency: Consistency::Exclusive,
         lease: LEASE,

@@ -1,4 +1,4 @@
-//! `mandoline bench failover`: how long the cluster has no leader after the leader dies, and
+//! `mandoline-lab failover`: how long the cluster has no leader after the leader dies, and
 //! whether callers notice.
 //!
 //! A real cluster runs as child processes, and load goes through its proxy. The leader is killed
@@ -10,6 +10,7 @@
 //! Nodes are asked every 5 ms. That costs little, and a figure is at most this much too high.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,17 +22,17 @@ use mandoline_core::model::assignment::Assignment;
 use mandoline_core::model::generation::Generation;
 use mandoline_core::model::spec::{Band, JobSpec, Ratio};
 use mandoline_core::model::user_error::UserError;
+use mandoline_dev::drive::{Driver, DriverLoad, Rate, RunLimits};
+use mandoline_dev::quantile::nearest_rank;
 use mandoline_proto::pb;
+use mandoline_tests::cluster::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::bench::interruptible::{STOPPED, until_stopped};
-use crate::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
-use crate::drive::{Driver, DriverLoad, Rate, RunLimits};
-use crate::quantile::nearest_rank;
+use crate::interruptible::{STOPPED, until_stopped};
 
 /// Kills the leader repeatedly under load, and measures how long the cluster has no leader
 ///
@@ -39,7 +40,7 @@ use crate::quantile::nearest_rank;
 /// directory. They stop with this command. Exits with 1 if a request failed or an acknowledged
 /// change is lost.
 ///
-/// Example: mandoline bench failover --kills 20 --json
+/// Example: mandoline-lab failover --kills 20 --json
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct FailoverArgs {
@@ -64,8 +65,8 @@ pub(crate) struct FailoverArgs {
 }
 
 /// Runs the benchmark until its end or a signal.
-pub(crate) async fn run(args: FailoverArgs) -> Result<ExitCode, UserError> {
-    let Some(results) = until_stopped(measure(&args)).await? else {
+pub(crate) async fn run(args: FailoverArgs, program: &Path) -> Result<ExitCode, UserError> {
+    let Some(results) = until_stopped(measure(&args, program)).await? else {
         return Ok(ExitCode::from(STOPPED));
     };
     if args.json {
@@ -77,8 +78,8 @@ pub(crate) async fn run(args: FailoverArgs) -> Result<ExitCode, UserError> {
     Ok(if has_passed { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
-async fn measure(args: &FailoverArgs) -> anyhow::Result<FailoverResults> {
-    let mut cluster_under_load = LoadedCluster::start(args).await?;
+async fn measure(args: &FailoverArgs, program: &Path) -> anyhow::Result<FailoverResults> {
+    let mut cluster_under_load = LoadedCluster::start(args, program).await?;
     let mut results = FailoverResults::default();
     for (exit, times) in [(LeaderExit::Kill, args.kills), (LeaderExit::Stop, args.polite)] {
         for round in 1..=times {
@@ -101,9 +102,8 @@ struct LoadedCluster {
 }
 
 impl LoadedCluster {
-    async fn start(args: &FailoverArgs) -> anyhow::Result<Self> {
-        let program = std::env::current_exe()?;
-        let cluster = Cluster::start(&program, usize::from(args.assigners)).await?;
+    async fn start(args: &FailoverArgs, program: &Path) -> anyhow::Result<Self> {
+        let cluster = Cluster::start(program, usize::from(args.assigners)).await?;
         let mut changes = AcceptedChanges::default();
         let spec = JobSpec {
             report_every: Duration::from_millis(500),

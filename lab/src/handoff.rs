@@ -1,4 +1,4 @@
-//! `mandoline bench handoff`: how long a slice of an exclusive job has no owner while it moves in a
+//! `mandoline-lab handoff`: how long a slice of an exclusive job has no owner while it moves in a
 //! real cluster.
 //!
 //! The cluster runs as child processes. An operator's pin moves a slice to and fro between two
@@ -7,6 +7,7 @@
 //! last response to the new owner's first one, including the caller's own time. Then both tasks are
 //! asked for a while, and the old owner must not answer again.
 
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -17,13 +18,13 @@ use mandoline_core::model::slice::Slice;
 use mandoline_core::model::spec::{Consistency, JobSpec};
 use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
+use mandoline_tests::cluster::{Cluster, START_WITHIN};
 use serde_json::json;
 use tokio::time::{Instant, timeout};
 
-use crate::bench::interruptible::{STOPPED, until_stopped};
-use crate::bench::processes::{Cluster, START_WITHIN};
-use crate::bench::raw_client::RawClient;
+use crate::interruptible::{STOPPED, until_stopped};
 use crate::quantile::nearest_index;
+use crate::raw_client::RawClient;
 
 /// Moves a slice of an exclusive job back and forth, and measures how long no task serves it
 ///
@@ -31,7 +32,7 @@ use crate::quantile::nearest_index;
 /// directory. They stop with this command. Exits with 1 if both tasks ever served the key at the
 /// same time.
 ///
-/// Example: mandoline bench handoff --moves 100 --json
+/// Example: mandoline-lab handoff --moves 100 --json
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct HandoffArgs {
@@ -47,8 +48,8 @@ pub(crate) struct HandoffArgs {
 }
 
 /// Runs the benchmark until its end or a signal.
-pub(crate) async fn run(args: HandoffArgs) -> Result<ExitCode, UserError> {
-    let Some(results) = until_stopped(measure(&args)).await? else {
+pub(crate) async fn run(args: HandoffArgs, program: &Path) -> Result<ExitCode, UserError> {
+    let Some(results) = until_stopped(measure(&args, program)).await? else {
         return Ok(ExitCode::from(STOPPED));
     };
     let HandOffResults { mut dark, double_responses, requests } = results;
@@ -80,8 +81,8 @@ struct HandOffResults {
     requests: u64,
 }
 
-async fn measure(args: &HandoffArgs) -> anyhow::Result<HandOffResults> {
-    let cluster = Cluster::start(&std::env::current_exe()?, 3).await?;
+async fn measure(args: &HandoffArgs, program: &Path) -> anyhow::Result<HandOffResults> {
+    let cluster = Cluster::start(program, 3).await?;
     let spec = JobSpec {
         consistency: Consistency::Exclusive,
         balance_every: Duration::from_millis(100),

@@ -1,6 +1,8 @@
-//! `mandoline bench`: measures the claims about Mandoline on this machine, with real processes.
+//! The binary `mandoline-lab`: benches that measure the claims about Mandoline, with real
+//! processes. It is not shipped.
 
-pub mod processes;
+mod programs;
+mod quantile;
 mod raw_client;
 mod interruptible;
 mod metrics_page;
@@ -10,73 +12,93 @@ mod rolling;
 mod crash;
 mod reaction;
 mod route;
-mod echo;
-mod same_owner;
-mod backhaul;
 mod proxy;
 mod caches;
-mod flood;
 mod overload;
 mod fleet;
 mod soak;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Args, Subcommand};
-use mandoline_cli_support::command_future::CommandFuture;
+use clap::{Parser, Subcommand};
 use mandoline_core::model::user_error::UserError;
+use tracing_subscriber::EnvFilter;
 
 /// Measures how Mandoline performs on this machine
-#[derive(Debug, Args)]
-pub struct BenchArgs {
+#[derive(Debug, Parser)]
+#[command(name = "mandoline-lab", version)]
+struct Cli {
+    /// The `mandoline` binary to measure [default: the one beside this program]
+    #[arg(long, global = true, value_name = "FILE")]
+    program: Option<PathBuf>,
     #[command(subcommand)]
-    command: BenchCommand,
+    bench: Bench,
 }
 
 #[derive(Debug, Subcommand)]
-enum BenchCommand {
+enum Bench {
     Failover(failover::FailoverArgs),
     Handoff(handoff::HandoffArgs),
     Rolling(rolling::RollingArgs),
     Crash(crash::CrashArgs),
     Reaction(reaction::ReactionArgs),
     Route(route::RouteArgs),
-    Same(same_owner::SameArgs),
-    Backhaul(backhaul::BackhaulArgs),
     Proxy(proxy::ProxyBenchArgs),
     #[command(hide = true)]
     Origin(proxy::origin::OriginArgs),
     Caches(caches::CachesArgs),
-    Flood(flood::FloodArgs),
     Overload(overload::OverloadArgs),
     Fleet(fleet::FleetArgs),
     Soak(soak::SoakArgs),
-    #[command(hide = true)]
-    Echo(echo::EchoArgs),
 }
 
-/// Runs a benchmark.
-pub fn run(BenchArgs { command }: BenchArgs) -> CommandFuture {
-    Box::pin(run_bench(command))
+/// The product's allocator, because some benches measure the library in this process.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+fn main() -> ExitCode {
+    let cli = Cli::parse();
+    let filter = EnvFilter::try_from_env("MANDOLINE_LOG").unwrap_or_else(|_| "warn".into());
+    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+
+    let runtime = tokio::runtime::Runtime::new().expect("worker threads can be started");
+    let result = runtime.block_on(Box::pin(run(cli)));
+    // The bench is done. Tasks that still run must not keep the process alive.
+    runtime.shutdown_background();
+    result.unwrap_or_else(|error| {
+        eprintln!("{error}");
+        ExitCode::from(2)
+    })
 }
 
-async fn run_bench(command: BenchCommand) -> Result<ExitCode, UserError> {
-    match command {
-        BenchCommand::Failover(args) => failover::run(args).await,
-        BenchCommand::Handoff(args) => handoff::run(args).await,
-        BenchCommand::Rolling(args) => rolling::run(args).await,
-        BenchCommand::Crash(args) => crash::run(args).await,
-        BenchCommand::Reaction(args) => reaction::run(args).await,
-        BenchCommand::Route(args) => route::run(args).await,
-        BenchCommand::Same(args) => same_owner::run(args).await,
-        BenchCommand::Backhaul(args) => backhaul::run(args).await,
-        BenchCommand::Proxy(args) => proxy::run(args).await,
-        BenchCommand::Origin(args) => proxy::origin::run(args).await,
-        BenchCommand::Caches(args) => caches::run(args).await,
-        BenchCommand::Flood(args) => flood::run(args).await,
-        BenchCommand::Overload(args) => overload::run(args).await,
-        BenchCommand::Fleet(args) => fleet::run(args).await,
-        BenchCommand::Soak(args) => soak::run(args).await,
-        BenchCommand::Echo(args) => echo::run(args).await,
+async fn run(Cli { program, bench }: Cli) -> Result<ExitCode, UserError> {
+    // Only the benches that start the binary fail without it.
+    let program = programs::mandoline(program);
+    match bench {
+        Bench::Failover(args) => failover::run(args, &program?).await,
+        Bench::Handoff(args) => handoff::run(args, &program?).await,
+        Bench::Rolling(args) => rolling::run(args, &program?).await,
+        Bench::Crash(args) => crash::run(args, &program?).await,
+        Bench::Reaction(args) => reaction::run(args, &program?).await,
+        Bench::Route(args) => route::run(args).await,
+        Bench::Proxy(args) => proxy::run(args, &program?).await,
+        Bench::Origin(args) => proxy::origin::run(args).await,
+        Bench::Caches(args) => caches::run(args, &program?).await,
+        Bench::Overload(args) => overload::run(args, &program?).await,
+        Bench::Fleet(args) => fleet::run(args, &program?).await,
+        Bench::Soak(args) => soak::run(args, &program?).await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+
+    use super::*;
+
+    #[test]
+    fn the_command_line_is_consistent() {
+        Cli::command().debug_assert();
     }
 }

@@ -5,7 +5,7 @@
 pub(crate) struct MetricsPage(pub(crate) String);
 
 impl MetricsPage {
-    /// Returns the value of a metric's first series. Older programs lack some metrics.
+    /// Returns the value of a metric's first series.
     pub(crate) fn value(&self, name: &str) -> Option<f64> {
         self.0.lines().find_map(|line| {
             let rest = line.strip_prefix(name)?;

@@ -1,4 +1,4 @@
-//! `mandoline bench overload`: whether a flood keeps others from a slow service.
+//! `mandoline-lab overload`: whether a flood keeps others from a slow service.
 //!
 //! A service can do 200 requests in a second. Many clients need a part of that, and then a few more
 //! send many times as much. Each client has an address of its own on loopback. The same happens
@@ -15,6 +15,8 @@ use std::time::Duration;
 
 use clap::Args;
 use mandoline_core::model::user_error::UserError;
+use mandoline_tests::ports::free_port;
+use mandoline_tests::process::Process;
 use serde_json::{Map, Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -23,9 +25,9 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::bench::interruptible::{STOPPED, until_stopped};
-use crate::bench::processes::{HAPROXY, Process, free_port};
-use crate::bench::raw_client::RawClient;
+use crate::interruptible::{STOPPED, until_stopped};
+use crate::programs::HAPROXY;
+use crate::raw_client::RawClient;
 
 /// Measures whether a few clients that flood a slow service lock the other clients out
 ///
@@ -35,7 +37,7 @@ use crate::bench::raw_client::RawClient;
 /// Exits with 1 if over 0.1 % of the other clients' requests failed, or if their 99th percentile
 /// more than doubled.
 ///
-/// Example: mandoline bench overload --json
+/// Example: mandoline-lab overload --json
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct OverloadArgs {
@@ -107,8 +109,8 @@ impl ClientOutcomes {
 }
 
 /// Runs the benchmark until its end or a signal.
-pub(crate) async fn run(args: OverloadArgs) -> Result<ExitCode, UserError> {
-    let Some(results) = until_stopped(Box::pin(measure(&args))).await? else {
+pub(crate) async fn run(args: OverloadArgs, program: &Path) -> Result<ExitCode, UserError> {
+    let Some(results) = until_stopped(Box::pin(measure(&args, program))).await? else {
         return Ok(ExitCode::from(STOPPED));
     };
     let mut is_good = true;
@@ -138,7 +140,10 @@ pub(crate) async fn run(args: OverloadArgs) -> Result<ExitCode, UserError> {
     Ok(if is_good { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
-async fn measure(args: &OverloadArgs) -> anyhow::Result<Vec<(ProxyKind, [ClientOutcomes; 2])>> {
+async fn measure(
+    args: &OverloadArgs,
+    program: &Path,
+) -> anyhow::Result<Vec<(ProxyKind, [ClientOutcomes; 2])>> {
     let dir = tempfile::tempdir()?;
     let service = start_service()?;
     let mut results = Vec::new();
@@ -148,7 +153,7 @@ async fn measure(args: &OverloadArgs) -> anyhow::Result<Vec<(ProxyKind, [ClientO
             continue;
         }
         let address = free_port()?;
-        let _process = start_proxy(kind, address, service, dir.path()).await?;
+        let _process = start_proxy(kind, program, address, service, dir.path()).await?;
         eprintln!("{}: without a flood", kind.name());
         let rest = send_normal_load(args, address).await;
         eprintln!("{}: with a flood", kind.name());
@@ -162,6 +167,7 @@ async fn measure(args: &OverloadArgs) -> anyhow::Result<Vec<(ProxyKind, [ClientO
 
 async fn start_proxy(
     kind: ProxyKind,
+    program: &Path,
     address: SocketAddr,
     service: SocketAddr,
     dir: &Path,
@@ -174,12 +180,12 @@ async fn start_proxy(
                 "{{listen: '{address}', admin: '{admin}', pools: {{service: {{servers: ['{service}']}}}}, routes: [{{pool: service}}], shield: {{overload: {{}}}}}}"
             );
             fs::write(&file, config)?;
-            let mut command = Command::new(std::env::current_exe()?);
+            let mut command = Command::new(program);
             command.args(["proxy", "--config"]);
             command
         }
         ProxyKind::Haproxy => {
-            let config = include_str!("../../bench/proxy/haproxy-stick-table.cfg")
+            let config = include_str!("../proxy/haproxy-stick-table.cfg")
                 .replace("@listen@", &address.to_string())
                 .replace("@service@", &service.to_string());
             fs::write(&file, config)?;
@@ -189,7 +195,7 @@ async fn start_proxy(
         }
     };
     command.arg(&file);
-    let mut process = Process::spawn(command, &format!("{}-proxy", kind.name()), dir)?;
+    let mut process = Process::spawn_logged(command, &format!("{}-proxy", kind.name()), dir)?;
     if process.wait_listening(address, START_WITHIN).await {
         return Ok(process);
     }

@@ -3,8 +3,6 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::{Context, bail};
-use mandoline::retry::Refusal;
-use mandoline_core::model::generation::Generation;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 

@@ -1,4 +1,4 @@
-//! `mandoline bench reaction`: how long a real cluster takes to balance the load of a suddenly hot
+//! `mandoline-lab reaction`: how long a real cluster takes to balance the load of a suddenly hot
 //! key.
 //!
 //! The cluster runs as child processes, and even load goes through its proxy. Then a new key draws
@@ -14,6 +14,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::Write;
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -22,14 +23,14 @@ use clap::Args;
 use mandoline_config_values::units::HumanDuration;
 use mandoline_core::model::spec::{JobSpec, ReplicaBounds};
 use mandoline_core::model::user_error::UserError;
+use mandoline_dev::drive::run_stats::RunTotals;
+use mandoline_dev::drive::{Driver, DriverLoad, ReplayPace, RunLimits};
+use mandoline_tests::cluster::{Cluster, ProxyOptions, START_WITHIN};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::bench::interruptible::{STOPPED, until_stopped};
-use crate::bench::processes::{Cluster, ProxyOptions, START_WITHIN};
-use crate::drive::run_stats::RunTotals;
-use crate::drive::{Driver, DriverLoad, ReplayPace, RunLimits};
+use crate::interruptible::{STOPPED, until_stopped};
 
 /// Makes a new key hot again and again, and measures how long the load stays uneven
 ///
@@ -37,7 +38,7 @@ use crate::drive::{Driver, DriverLoad, ReplayPace, RunLimits};
 /// directory. They stop with this command. Exits with 1 if the load stayed uneven for twelve
 /// rounds.
 ///
-/// Example: mandoline bench reaction --runs 5 --json
+/// Example: mandoline-lab reaction --runs 5 --json
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct ReactionArgs {
@@ -62,8 +63,8 @@ pub(crate) struct ReactionArgs {
 }
 
 /// Runs the benchmark until its end or a signal.
-pub(crate) async fn run(args: ReactionArgs) -> Result<ExitCode, UserError> {
-    let Some(results) = until_stopped(measure(&args)).await? else {
+pub(crate) async fn run(args: ReactionArgs, program: &Path) -> Result<ExitCode, UserError> {
+    let Some(results) = until_stopped(measure(&args, program)).await? else {
         return Ok(ExitCode::from(STOPPED));
     };
     if args.json {
@@ -122,9 +123,8 @@ impl Remedy {
     }
 }
 
-async fn measure(args: &ReactionArgs) -> anyhow::Result<ReactionResults> {
-    let program = std::env::current_exe()?;
-    let cluster = Cluster::start(&program, 1).await?;
+async fn measure(args: &ReactionArgs, program: &Path) -> anyhow::Result<ReactionResults> {
+    let cluster = Cluster::start(program, 1).await?;
     let stop = CancellationToken::new();
     cluster.apply(&(&Remedy::Replicate.spec(args)?).into(), START_WITHIN).await?;
     let tasks = cluster.start_tasks(args.tasks.into())?;

@@ -1,4 +1,4 @@
-//! `mandoline bench rolling`: what callers and the cache notice when all tasks restart, one after
+//! `mandoline-lab rolling`: what callers and the cache notice when all tasks restart, one after
 //! another.
 //!
 //! Tasks of the sample cache run behind a proxy. Their values move with their slices, and an open
@@ -9,6 +9,7 @@
 //! Each task's load at its stop had to move. The last task gets its part back by balancing, since
 //! no other task drains after it.
 
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -16,22 +17,22 @@ use anyhow::{Context, bail};
 use clap::Args;
 use mandoline_core::model::spec::{Consistency, JobSpec};
 use mandoline_core::model::user_error::UserError;
+use mandoline_dev::drive::run_stats::RunTotals;
+use mandoline_dev::drive::{Driver, DriverLoad, RunLimits};
 use mandoline_proto::pb;
+use mandoline_tests::cluster::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
 use serde_json::{Value, json};
 use tokio::time::{Instant, interval, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::bench::interruptible::{STOPPED, until_stopped};
-use crate::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
-use crate::drive::run_stats::RunTotals;
-use crate::drive::{Driver, DriverLoad, RunLimits};
+use crate::interruptible::{STOPPED, until_stopped};
 
 /// Restarts every task under load, and measures failures, moves and lost cache hits
 ///
 /// Starts assigners, tasks and a proxy as separate processes on loopback, with data in a temporary
 /// directory. They stop with this command. Exits with 1 if a request failed.
 ///
-/// Example: mandoline bench rolling --tasks 20 --json
+/// Example: mandoline-lab rolling --tasks 20 --json
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct RollingArgs {
@@ -50,12 +51,12 @@ pub(crate) struct RollingArgs {
 }
 
 /// Runs the benchmark until its end or a signal.
-pub(crate) async fn run(args: RollingArgs) -> Result<ExitCode, UserError> {
+pub(crate) async fn run(args: RollingArgs, program: &Path) -> Result<ExitCode, UserError> {
     let measure_both = async {
-        let exclusive = measure(&args, Consistency::Exclusive).await?;
+        let exclusive = measure(&args, program, Consistency::Exclusive).await?;
         anyhow::Ok([
             ("exclusive", exclusive),
-            ("affinity", measure(&args, Consistency::Affinity).await?),
+            ("affinity", measure(&args, program, Consistency::Affinity).await?),
         ])
     };
     let Some(results) = until_stopped(Box::pin(measure_both)).await? else {
@@ -73,8 +74,12 @@ pub(crate) async fn run(args: RollingArgs) -> Result<ExitCode, UserError> {
     Ok(if has_passed { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
-async fn measure(args: &RollingArgs, consistency: Consistency) -> anyhow::Result<RollingResults> {
-    let mut cache = WarmCache::start(args, consistency).await?;
+async fn measure(
+    args: &RollingArgs,
+    program: &Path,
+    consistency: Consistency,
+) -> anyhow::Result<RollingResults> {
+    let mut cache = WarmCache::start(args, program, consistency).await?;
     let from = cache.driver.totals();
     let restarts = restart_all(&cache.cluster, &mut cache.tasks, &cache.driver);
     let (restarts, hits_lowest) = with_lowest_hit_rate(&cache.driver, restarts).await;
@@ -115,8 +120,12 @@ struct WarmCache {
 }
 
 impl WarmCache {
-    async fn start(args: &RollingArgs, consistency: Consistency) -> anyhow::Result<Self> {
-        let cluster = Cluster::start(&std::env::current_exe()?, 3).await?;
+    async fn start(
+        args: &RollingArgs,
+        program: &Path,
+        consistency: Consistency,
+    ) -> anyhow::Result<Self> {
+        let cluster = Cluster::start(program, 3).await?;
         let spec = JobSpec {
             consistency,
             heartbeat: Duration::from_millis(500),

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use mandoline::Slicelet;
 use mandoline_core::model::spec::{JobSpec, Ratio};
-use mandoline_dev::bench::processes::{self, Cluster, ProxyOptions, page};
 use mandoline_proto::pb;
 use mandoline_proto::pb::assignments_client::AssignmentsClient;
+use mandoline_tests::cluster::{Cluster, ProxyOptions};
 use mandoline_tests::command::{run, text};
-use mandoline_tests::http::ask;
+use mandoline_tests::http::{ask, page};
 use mandoline_tests::jobs::{apply_job, cluster_with_job, cluster_with_task};
 use mandoline_tests::paths::{needed_path, program, tls_file};
 use mandoline_tests::ports::{free_address, free_ports, local};
@@ -103,7 +103,7 @@ async fn a_move_and_a_caller_that_hang_are_alarms() {
         (tasks.len() == 2).then_some(())
     };
     cluster.until("the second task to register", TEST_TIMEOUT, moves).await.unwrap();
-    stops.process.signal(Signal::STOP).unwrap();
+    stops.process.signal(Signal::STOP);
     let assigner = cluster.nodes[0].client.to_string();
     let alarm = raised(&assigner, "callers_lag");
     assert!(alarm["what"].as_str().unwrap().starts_with("sleepy does not read"), "{alarm}");
@@ -178,7 +178,7 @@ async fn a_clock_that_is_wrong_is_an_alarm() {
     }
     let mut late = in_other_time(&library, "-30s");
     late.args(cluster.node_args(2));
-    let late = processes::Process::spawn(late, "late", cluster.dir()).unwrap();
+    let late = Process::spawn_logged(late, "late", cluster.dir()).unwrap();
     cluster.nodes[2].process = Some(late);
     let leader = cluster.settled(TEST_TIMEOUT).await.unwrap().index;
     let alarm = raised(&cluster.nodes[leader].client.to_string(), "clocks_differ");

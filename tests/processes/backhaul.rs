@@ -1,420 +1,228 @@
-//! `mandoline bench backhaul`: how much memory an application needs to forward a large body, and
-//! how soon each side notices that the other one has left.
+//! An application forwards a large body in little memory, and a request ends when one of its sides
+//! leaves.
 //!
-//! An assigner and two tasks run as processes. All requests go to the task that does not own the
-//! key: the *near* task. The owner is the *far* task. The kernel reports the near task's memory:
-//! before the large body, after a small one of the same kind, and the peak until the end.
+//! All requests go to the task that does not own the key: the *near* task. The owner is the *far*
+//! task.
 
+use std::convert::Infallible;
 use std::fs;
-use std::process::ExitCode;
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::ensure;
 use bytes::Bytes;
-use clap::Args;
 use http::{Request, Response};
+use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use mandoline_core::model::spec::JobSpec;
-use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
-use serde_json::{Map, Value, json};
+use mandoline_tests::cluster::{Cluster, EchoProcess};
+use mandoline_tests::echo::{AnyBody, KEY_HEADER, any_body, filler_body};
+use mandoline_tests::jobs::cluster_with_job;
+use mandoline_tests::process::memory_kib;
+use mandoline_tests::wait::TEST_TIMEOUT;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
-use crate::bench::echo::{AnyBody, KEY_HEADER, any_body, filler_body};
-use crate::bench::interruptible::{STOPPED, until_stopped};
-use crate::bench::processes::{Cluster, EchoProcess, memory_kib};
+type HttpClient = Client<HttpConnector, AnyBody>;
 
-/// Measures how much memory an application needs to forward large bodies
-///
-/// Starts an assigner and two tasks as separate processes on loopback. They stop with this command.
-/// Exits with 1 if a body cost more than 1 MiB of memory, or arrived incomplete.
-///
-/// Example: mandoline bench backhaul --mib 1024 --json
-#[derive(Debug, Args)]
-#[command(verbatim_doc_comment)]
-pub(crate) struct BackhaulArgs {
-    /// Size of each body, in MiB
-    #[arg(long, default_value_t = 1_024, value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
-    mib: u32,
-    /// Print the results as one JSON object on a line; everything else goes to stderr
-    #[arg(long)]
-    json: bool,
-}
-
-/// Runs the benchmark until its end or a signal.
-pub(crate) async fn run(args: BackhaulArgs) -> Result<ExitCode, UserError> {
-    let Some(results) = until_stopped(Box::pin(measure(&args))).await? else {
-        return Ok(ExitCode::from(STOPPED));
-    };
-    let worst = results.costs.iter().map(|cost| cost.more_kib).max().unwrap_or(0);
-    if args.json {
-        print_json(&args, &results, worst);
-    } else {
-        print_text(&args, &results);
-    }
-    Ok(if worst <= 1_024 { ExitCode::SUCCESS } else { ExitCode::from(1) })
-}
-
-fn print_json(args: &BackhaulArgs, results: &BackhaulResults, worst: u64) {
-    let mut page = Map::new();
-    for ForwardingCost { what, more_kib, seconds } in &results.costs {
-        let mib_s = f64::from(args.mib) / seconds;
-        page.insert((*what).to_owned(), json!({ "more_kib": more_kib, "mib_s": mib_s.round() }));
-    }
-    let ms = |delays: &[(&'static str, Duration)]| -> Map<String, Value> {
-        let ms = |took: &Duration| json!((took.as_secs_f64() * 1e4).round() / 10.0);
-        delays.iter().map(|(what, took)| ((*what).to_owned(), ms(took))).collect()
-    };
-    println!(
-        "{}",
-        json!({
-            "mib": args.mib, "bodies": page, "more_kib_max": worst,
-            "owner_hears_ms": ms(&results.owner_delays), "client_hears_ms": ms(&results.client_delays),
-        })
-    );
-}
-
-fn print_text(args: &BackhaulArgs, results: &BackhaulResults) {
-    for ForwardingCost { what, more_kib, seconds } in &results.costs {
-        let mib_s = f64::from(args.mib) / seconds;
-        println!("{what}: {} MiB at {mib_s:.0} MiB/s took {more_kib} KiB of memory", args.mib);
-    }
-    for (delays, event) in [
-        (&results.owner_delays, "the client disconnected, and the owner noticed"),
-        (&results.client_delays, "the owner died, and the client noticed"),
-    ] {
-        for (what, took) in delays {
-            println!("{what}: {event} after {:.1} ms", took.as_secs_f64() * 1e3);
-        }
-    }
-}
-
-#[derive(Default)]
-struct BackhaulResults {
-    costs: Vec<ForwardingCost>,
-    /// Time from the client's disconnect until the owner noticed.
-    owner_delays: Vec<(&'static str, Duration)>,
-    /// Time from the owner's death until the client noticed.
-    client_delays: Vec<(&'static str, Duration)>,
-}
-
-/// The cost of a forwarded body.
-struct ForwardingCost {
-    what: &'static str,
-    more_kib: u64,
-    seconds: f64,
-}
-
-/// A client for one version of HTTP.
-struct VersionedClient {
-    client: Client<HttpConnector, AnyBody>,
-    upload: &'static str,
-    download: &'static str,
-}
-
-fn clients() -> [VersionedClient; 2] {
+/// Returns a client of HTTP/1.1, and one of HTTP/2.
+fn clients() -> [HttpClient; 2] {
     let builder = || Client::builder(TokioExecutor::new());
-    [
-        VersionedClient {
-            client: builder().build_http(),
-            upload: "http1_request",
-            download: "http1_response",
-        },
-        VersionedClient {
-            client: builder().http2_only(true).build_http(),
-            upload: "http2_request",
-            download: "http2_response",
-        },
-    ]
+    [builder().build_http(), builder().http2_only(true).build_http()]
 }
 
-/// Two tasks, and a key of the second one.
-struct BackhaulCluster {
-    cluster: Cluster,
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_body_is_forwarded_in_little_memory() {
+    let scene = Scene::start().await;
+    for client in &clients() {
+        scene.assert_little_memory(async |bytes| scene.upload(client, bytes).await).await;
+        scene.assert_little_memory(async |bytes| scene.download(client, bytes).await).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_owner_notices_a_client_that_leaves_in_the_middle_of_a_body() {
+    let scene = Scene::start().await;
+    for client in &clients() {
+        let before = scene.broken_bodies(client).await;
+        scene.begin_upload(client).await.abort();
+        scene.until_more_broken_bodies(client, before).await;
+
+        let before = scene.broken_bodies(client).await;
+        drop(scene.begin_download(client).await);
+        scene.until_more_broken_bodies(client, before).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upload_fails_if_the_owner_dies() {
+    for client in &clients() {
+        let mut scene = Scene::start().await;
+        let upload = scene.begin_upload(client).await;
+        scene.far.process.kill();
+        // Either the near task responds with a failure, or the request fails.
+        let response = timeout(TEST_TIMEOUT, upload).await.expect("the upload ends").unwrap();
+        assert!(!response.is_ok_and(|response| response.status().is_success()));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_download_fails_if_the_owner_dies() {
+    for client in &clients() {
+        let mut scene = Scene::start().await;
+        let body = scene.begin_download(client).await;
+        scene.far.process.kill();
+        let length = timeout(TEST_TIMEOUT, length_of(body)).await.expect("the download ends");
+        assert!(length.is_err(), "an incomplete body ended without an error");
+    }
+}
+
+/// Two tasks, and a key of the far one.
+struct Scene {
     near: EchoProcess,
     far: EchoProcess,
     key: String,
+    cluster: Cluster,
 }
 
-impl BackhaulCluster {
-    async fn start() -> anyhow::Result<Self> {
-        let cluster = Cluster::start(&std::env::current_exe()?, 1).await?;
-        let spec =
-            JobSpec { balance_every: Duration::from_millis(100), ..JobSpec::new("kv".parse()?) };
-        cluster.apply(&(&spec).into(), WITHIN).await?;
-        let near = cluster.start_echo("kv-0")?;
-        let far = cluster.start_echo("kv-1")?;
-        cluster.served("kv", 2, WITHIN).await?;
-        let mut setup = Self { cluster, near, far, key: String::new() };
-        setup.key = setup.find_far_key().await?;
-        // Otherwise the benchmark's own load could move the key to the near task. Then the far
-        // task's death would not affect the client.
+impl Scene {
+    async fn start() -> Self {
+        let balance_every = Duration::from_millis(100);
+        let spec = JobSpec { balance_every, ..JobSpec::new("kv".parse().unwrap()) };
+        let cluster = cluster_with_job(1, &(&spec).into()).await;
+        let near = cluster.start_echo("kv-0").unwrap();
+        let far = cluster.start_echo("kv-1").unwrap();
+        cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
+        let mut scene = Self { near, far, key: String::new(), cluster };
+        scene.find_far_key().await;
+
+        // Otherwise the test's own load could move the key to the near task. Then the far task's
+        // death would not affect the client.
         let freeze = pb::FreezeJobRequest { job: "kv".to_owned(), unfreeze: false };
-        setup.cluster.admin(0).freeze_job(freeze).await?;
-        // A move that began before the freeze has ended by now.
-        setup.key = setup.find_far_key().await?;
-        Ok(setup)
+        scene.cluster.admin(0).freeze_job(freeze).await.unwrap();
+        // A move that began before the freeze may have taken the first key away.
+        scene.key = scene.find_far_key().await;
+        scene
     }
 
-    /// Finds a key of the far task. Waits until both tasks agree on its owner.
-    async fn find_far_key(&self) -> anyhow::Result<String> {
-        let [client, _] = clients();
+    /// Waits until both tasks agree that the far one owns some key, and returns that key.
+    async fn find_far_key(&self) -> String {
+        let [client, _] = &clients();
         let poll = async |_: &Cluster| {
-            for n in 0..KEYS {
-                let key = format!("key-{n}");
-                let fetch_text = |task| self.fetch_text(&client, task, "/", &key);
-                let near = fetch_text(&self.near).await.ok()?;
-                let far = fetch_text(&self.far).await.ok()?;
-                if near == self.far.name && far == self.far.name {
+            for key in (0..KEYS).map(|n| format!("key-{n}")) {
+                let owner_by = |task| fetch_text(client, post(task, "/", &key, filler_body(0)));
+                let by_near = owner_by(self.near.address).await.ok()?;
+                let by_far = owner_by(self.far.address).await.ok()?;
+                if by_near == self.far.name && by_far == self.far.name {
                     return Some(key);
                 }
             }
             None
         };
-        self.cluster.until("the far task to own a key", WITHIN, poll).await
+        self.cluster.until("the far task to own a key", TEST_TIMEOUT, poll).await.unwrap()
     }
 
-    async fn send(
-        &self,
-        client: &VersionedClient,
-        task: &EchoProcess,
-        path: &str,
-        key: &str,
-        body: AnyBody,
-    ) -> anyhow::Result<Response<Incoming>> {
-        let uri = format!("http://{}{path}", task.address);
-        let request = Request::post(uri).header(KEY_HEADER, key).body(body)?;
-        Ok(client.client.request(request).await?)
+    /// Checks that a large body arrives whole, and adds little to the near task's peak memory.
+    async fn assert_little_memory(&self, transfer: impl AsyncFn(u64) -> u64) {
+        // After this, the task has the connections and buffers that any request needs.
+        transfer(1).await;
+        let id = self.near.process.id();
+        // Resets the peak to the current memory (proc(5)).
+        fs::write(format!("/proc/{id}/clear_refs"), "5").unwrap();
+        let before_kib = memory_kib(id, "VmRSS:").unwrap();
+
+        assert_eq!(transfer(LARGE_BYTES).await, LARGE_BYTES);
+        let extra_kib = memory_kib(id, "VmHWM:").unwrap().saturating_sub(before_kib);
+        assert!(extra_kib <= EXTRA_KIB_MAX, "{extra_kib} KiB");
     }
 
-    /// Sends a request without a body, and returns the response's text.
-    async fn fetch_text(
-        &self,
-        client: &VersionedClient,
-        task: &EchoProcess,
-        path: &str,
-        key: &str,
-    ) -> anyhow::Result<String> {
-        text(self.send(client, task, path, key, filler_body(0)).await?).await
-    }
-
-    /// Sends a body to the owner, and returns the number of bytes that it read.
-    async fn upload(&self, client: &VersionedClient, bytes: u64) -> anyhow::Result<u64> {
-        let response =
-            self.send(client, &self.near, "/take", &self.key, filler_body(bytes)).await?;
-        Ok(text(response).await?.parse()?)
+    /// Sends a body to the owner, and returns the number of bytes that the owner has read.
+    async fn upload(&self, client: &HttpClient, bytes: u64) -> u64 {
+        let request = self.request("/take", filler_body(bytes));
+        fetch_text(client, request).await.unwrap().parse().unwrap()
     }
 
     /// Requests a body from the owner, and returns its length.
-    async fn download(&self, client: &VersionedClient, bytes: u64) -> anyhow::Result<u64> {
-        let path = format!("/give/{bytes}");
-        let mut body =
-            self.send(client, &self.near, &path, &self.key, filler_body(0)).await?.into_body();
-        let mut read = 0;
-        while let Some(frame) = body.frame().await {
-            read += frame?.data_ref().map_or(0, Bytes::len) as u64;
+    async fn download(&self, client: &HttpClient, bytes: u64) -> u64 {
+        let request = self.request(&format!("/give/{bytes}"), filler_body(0));
+        length_of(client.request(request).await.unwrap().into_body()).await.unwrap()
+    }
+
+    /// Starts sending an endless body, and returns when the owner is reading it.
+    async fn begin_upload(
+        &self,
+        client: &HttpClient,
+    ) -> JoinHandle<Result<Response<Incoming>, hyper_util::client::legacy::Error>> {
+        let (sender, mut sent) = mpsc::channel(1);
+        let parts = futures_util::stream::unfold(sender, |sender| async move {
+            // Nobody counts the parts after the first `LARGE_BYTES`.
+            sender.send(()).await.ok();
+            Some((Ok::<_, Infallible>(Frame::data(Bytes::from_static(&[0; PART_BYTES]))), sender))
+        });
+        let request = self.request("/take", any_body(StreamBody::new(parts)));
+        let upload = tokio::spawn(client.request(request));
+        for _ in 0..LARGE_BYTES / PART_BYTES as u64 {
+            let part = timeout(TEST_TIMEOUT, sent.recv()).await;
+            assert!(matches!(part, Ok(Some(()))) && !upload.is_finished(), "the upload broke off");
         }
-        Ok(read)
+        upload
+    }
+
+    /// Requests a body of a terabyte, and returns it after its first part.
+    async fn begin_download(&self, client: &HttpClient) -> Incoming {
+        let request = self.request(&format!("/give/{}", 1_u64 << 40), filler_body(0));
+        let mut body = client.request(request).await.unwrap().into_body();
+        body.frame().await.unwrap().unwrap();
+        body
     }
 
     /// Returns how many bodies broke off at the owner.
-    async fn broken_bodies(&self, client: &VersionedClient) -> anyhow::Result<u64> {
-        Ok(self.fetch_text(client, &self.far, "/left", &self.key).await?.parse()?)
+    async fn broken_bodies(&self, client: &HttpClient) -> u64 {
+        let request = post(self.far.address, "/left", &self.key, filler_body(0));
+        fetch_text(client, request).await.unwrap().parse().unwrap()
     }
 
-    async fn until_broken(
-        &self,
-        client: &VersionedClient,
-        before: u64,
-    ) -> anyhow::Result<Duration> {
-        let since = Instant::now();
-        let poll = async {
-            while self.broken_bodies(client).await? == before {
-                tokio::task::yield_now().await;
-            }
-            anyhow::Ok(since.elapsed())
-        };
-        timeout(WITHIN, poll)
-            .await
-            .context("the owner did not notice that the client disconnected")?
+    async fn until_more_broken_bodies(&self, client: &HttpClient, before: u64) {
+        let poll = async |_: &Cluster| (self.broken_bodies(client).await > before).then_some(());
+        self.cluster.until("the owner to notice", TEST_TIMEOUT, poll).await.unwrap();
+    }
+
+    /// Returns a request that the near task has to forward.
+    fn request(&self, path: &str, body: AnyBody) -> Request<AnyBody> {
+        post(self.near.address, path, &self.key, body)
     }
 }
 
-async fn text(response: Response<Incoming>) -> anyhow::Result<String> {
-    let status = response.status();
-    let bytes = response.into_body().collect().await?.to_bytes();
-    let text = String::from_utf8(bytes.to_vec())?;
-    ensure!(status.is_success(), "{status}: {text}");
+fn post(task: SocketAddr, path: &str, key: &str, body: AnyBody) -> Request<AnyBody> {
+    Request::post(format!("http://{task}{path}")).header(KEY_HEADER, key).body(body).unwrap()
+}
+
+async fn fetch_text(client: &HttpClient, request: Request<AnyBody>) -> anyhow::Result<String> {
+    let (head, body) = client.request(request).await?.into_parts();
+    let text = String::from_utf8(body.collect().await?.to_bytes().to_vec())?;
+    ensure!(head.status.is_success(), "{}: {text}", head.status);
     Ok(text)
 }
 
-async fn measure(args: &BackhaulArgs) -> anyhow::Result<BackhaulResults> {
-    let mut setup = BackhaulCluster::start().await?;
-    let bytes = u64::from(args.mib) << 20;
-    let mut results = BackhaulResults::default();
-    for client in clients() {
-        setup.upload(&client, 1).await?;
-        let (more_kib, seconds) = setup.cost(setup.upload(&client, bytes), bytes).await?;
-        eprintln!("{} {more_kib} KiB {seconds:.2} s", client.upload);
-        results.costs.push(ForwardingCost { what: client.upload, more_kib, seconds });
-        setup.download(&client, 1).await?;
-        let (more_kib, seconds) = setup.cost(setup.download(&client, bytes), bytes).await?;
-        eprintln!("{} {more_kib} KiB {seconds:.2} s", client.download);
-        results.costs.push(ForwardingCost { what: client.download, more_kib, seconds });
+/// Reads a body to its end without keeping it.
+async fn length_of(mut body: Incoming) -> hyper::Result<u64> {
+    let mut length = 0;
+    while let Some(frame) = body.frame().await {
+        length += frame?.data_ref().map_or(0, Bytes::len) as u64;
     }
-    for client in clients() {
-        disconnect_client(&setup, &client, &mut results).await?;
-    }
-    for client in clients() {
-        for is_upload in [true, false] {
-            let took = kill_owner(&mut setup, &client, is_upload).await?;
-            let what = if is_upload { client.upload } else { client.download };
-            results.client_delays.push((what, took));
-        }
-    }
-    Ok(results)
+    Ok(length)
 }
 
-impl BackhaulCluster {
-    /// Forwards a body. Returns the near task's additional peak memory in KiB, and the seconds.
-    async fn cost(
-        &self,
-        transfer: impl Future<Output = anyhow::Result<u64>>,
-        bytes: u64,
-    ) -> anyhow::Result<(u64, f64)> {
-        let id = self.near.process.id();
-        // Resets the peak to the current memory (proc(5)).
-        fs::write(format!("/proc/{id}/clear_refs"), "5")
-            .context("cannot reset the peak memory of a process")?;
-        let before = memory_kib(id, "VmRSS:")?;
-        let began = Instant::now();
-        let received = transfer.await?;
-        let seconds = began.elapsed().as_secs_f64();
-        ensure!(received == bytes, "{received} of {bytes} bytes arrived");
-        Ok((memory_kib(id, "VmHWM:")?.saturating_sub(before), seconds))
-    }
-}
-
-/// Disconnects the client in the middle of a body.
-async fn disconnect_client(
-    setup: &BackhaulCluster,
-    client: &VersionedClient,
-    results: &mut BackhaulResults,
-) -> anyhow::Result<()> {
-    let before = setup.broken_bodies(client).await?;
-    let (body, parts) = endless();
-    let upload = setup.send(client, &setup.near, "/take", &setup.key, body);
-    tokio::select! {
-        response = upload => bail!("the task answered {:?} in the middle of a body", response?.status()),
-        sent = parts.sent(PARTS) => sent?,
-    }
-    results.owner_delays.push((client.upload, setup.until_broken(client, before).await?));
-    let before = setup.broken_bodies(client).await?;
-    let path = format!("/give/{}", 1_u64 << 40);
-    let mut response = setup.send(client, &setup.near, &path, &setup.key, filler_body(0)).await?;
-    response.body_mut().frame().await.context("the body ended")??;
-    drop(response);
-    results.owner_delays.push((client.download, setup.until_broken(client, before).await?));
-    Ok(())
-}
-
-/// Kills the owner in the middle of a body, then starts a new cluster.
-async fn kill_owner(
-    setup: &mut BackhaulCluster,
-    client: &VersionedClient,
-    is_upload: bool,
-) -> anyhow::Result<Duration> {
-    eprintln!("{}: killing the owner", if is_upload { client.upload } else { client.download });
-    let took = if is_upload {
-        kill_during_upload(setup, client).await?
-    } else {
-        kill_during_download(setup, client).await?
-    };
-    // Starts afresh: the restarted owner would have a new session.
-    *setup = BackhaulCluster::start().await?;
-    Ok(took)
-}
-
-/// Kills the owner while it reads a body. Returns the time until the client noticed.
-async fn kill_during_upload(
-    setup: &mut BackhaulCluster,
-    client: &VersionedClient,
-) -> anyhow::Result<Duration> {
-    let (body, parts) = endless();
-    let uri = format!("http://{}/take", setup.near.address);
-    let request = Request::post(uri).header(KEY_HEADER, &setup.key).body(body)?;
-    let mut upload = std::pin::pin!(client.client.request(request));
-    tokio::select! {
-        response = &mut upload => bail!("the task answered {:?} in the middle of a body", response?.status()),
-        sent = parts.sent(PARTS) => sent?,
-    }
-    setup.far.process.kill();
-    let since = Instant::now();
-    // Either the near task answers with a failure, or the request fails. It must not hang or
-    // succeed.
-    let response =
-        timeout(WITHIN, upload).await.context("the client did not notice that the owner died")?;
-    ensure!(
-        !response.is_ok_and(|response| response.status().is_success()),
-        "an incomplete body was accepted"
-    );
-    Ok(since.elapsed())
-}
-
-/// Kills the owner while it sends a body. Returns the time until the client noticed.
-async fn kill_during_download(
-    setup: &mut BackhaulCluster,
-    client: &VersionedClient,
-) -> anyhow::Result<Duration> {
-    let path = format!("/give/{}", 1_u64 << 40);
-    let mut response = setup.send(client, &setup.near, &path, &setup.key, filler_body(0)).await?;
-    response.body_mut().frame().await.context("the body ended")??;
-    setup.far.process.kill();
-    let since = Instant::now();
-    let ends = async {
-        loop {
-            match response.body_mut().frame().await {
-                None => bail!("an incomplete body ended without an error"),
-                Some(Err(_)) => return Ok(since.elapsed()),
-                Some(Ok(_)) => {}
-            }
-        }
-    };
-    timeout(WITHIN, ends).await.context("the client did not notice that the owner died")?
-}
-
-/// Returns an endless body, and a counter of its parts.
-fn endless() -> (AnyBody, SentParts) {
-    let (count, counted) = mpsc::channel(1);
-    let parts = futures_util::stream::unfold(count, |count| async move {
-        // The counter may be gone already.
-        count.send(()).await.ok();
-        let part = http_body::Frame::data(Bytes::from_static(&[0; 16 * 1_024]));
-        Some((Ok::<_, std::convert::Infallible>(part), count))
-    });
-    (any_body(StreamBody::new(parts)), SentParts(counted))
-}
-
-struct SentParts(mpsc::Receiver<()>);
-
-impl SentParts {
-    /// Waits until this many parts were sent.
-    async fn sent(mut self, count: usize) -> anyhow::Result<()> {
-        for _ in 0..count {
-            self.0.recv().await.context("the body was dropped")?;
-        }
-        Ok(())
-    }
-}
-
-/// 64 MiB exceed all buffers on the way, so the body is still being forwarded when one side leaves.
-const PARTS: usize = 4_096;
+/// More than all buffers on the way, so such a body has to be streamed.
+const LARGE_BYTES: u64 = 64 << 20;
+/// The windows of HTTP/2 take about 1 MiB, and the allocator takes memory in large steps.
+const EXTRA_KIB_MAX: u64 = 4 << 10;
+const PART_BYTES: usize = 16 << 10;
 /// How many keys to try. The far task owns half of them.
 const KEYS: usize = 100;
-/// How long anything but a large body may take on a busy machine.
-const WITHIN: Duration = Duration::from_secs(60);

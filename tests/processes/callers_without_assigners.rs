@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mandoline::clerk::Clerk;
-use mandoline_dev::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess, address};
+use mandoline_tests::cluster::{Cluster, ProxyOptions, ProxyProcess, TaskProcess, address};
 use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::wait::TEST_TIMEOUT;
 use tokio::time::{Instant, timeout};

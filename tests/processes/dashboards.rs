@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
 
-use mandoline_dev::bench::processes::ProxyOptions;
+use mandoline_tests::cluster::ProxyOptions;
 use mandoline_tests::command::text;
 use mandoline_tests::http::ask;
 use mandoline_tests::jobs::cluster_with_task;

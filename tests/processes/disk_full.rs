@@ -10,11 +10,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use mandoline_core::model::spec::{Band, JobSpec, Ratio};
-use mandoline_dev::bench::processes::{Cluster, Process};
 use mandoline_proto::pb;
+use mandoline_tests::cluster::Cluster;
 use mandoline_tests::http::metrics_page;
 use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::paths::program;
+use mandoline_tests::process::Process;
 use mandoline_tests::wait::TEST_TIMEOUT;
 
 use crate::alarms::raised;
@@ -107,7 +108,7 @@ async fn a_full_disk_stops_the_node_by_name_and_loses_nothing() {
     raised(&cluster.nodes[leader.index].client.to_string(), "disk_nearly_full");
     // The file has some free space left. The leader ends when it needs more.
     let mut gone = cluster.nodes[leader.index].process.take().unwrap();
-    while gone.ended().is_none() {
+    while gone.exit_status().is_none() {
         assert!(jobs < 900, "900 changes fit onto a full disk");
         cluster.apply(&job(jobs), TEST_TIMEOUT).await.unwrap();
         jobs += 1;
@@ -151,7 +152,7 @@ async fn file_may_not_grow() {
     let mut limited = Command::new("sh");
     let script = format!("trap '' XFSZ; ulimit -f {}; exec \"$0\" \"$@\"", bytes / 512);
     limited.args(["-c", &script]).arg(program()).args(cluster.node_args(0));
-    let process = Process::spawn(limited, "limited", cluster.dir()).unwrap();
+    let process = Process::spawn_logged(limited, "limited", cluster.dir()).unwrap();
     cluster.nodes[0].process = Some(process);
     cluster.settled(TEST_TIMEOUT).await.unwrap();
     while cluster.apply(&job(jobs), Duration::from_secs(5)).await.is_ok() {
@@ -170,7 +171,7 @@ async fn file_may_not_grow() {
 
 /// Checks that the node's last error names the disk and the next step.
 fn assert_named(gone: &mut Process, data: &Path) {
-    let status = gone.ended().unwrap();
+    let status = gone.exit_status().unwrap();
     let log = gone.log_tail();
     assert_eq!(status.code(), Some(2), "{log}");
     let name = data.display().to_string();

@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use mandoline_dev::bench::processes::{Cluster, Process};
 use mandoline_proto::pb;
+use mandoline_tests::cluster::Cluster;
 use mandoline_tests::command::json;
 use mandoline_tests::http::metrics_page;
 use mandoline_tests::paths::program;
+use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use serde_json::Value;
 use tokio::time::Instant;
@@ -34,7 +35,8 @@ fn start() -> (Cluster, [PathBuf; 3]) {
     for (index, delay) in delays.iter().enumerate() {
         let mut node = Command::new(program());
         node.args(cluster.node_args(index)).env("LD_PRELOAD", &library).env("SYNC_DELAY", delay);
-        let node = Process::spawn(node, &format!("node-{}", index + 1), cluster.dir()).unwrap();
+        let node =
+            Process::spawn_logged(node, &format!("node-{}", index + 1), cluster.dir()).unwrap();
         cluster.nodes[index].process = Some(node);
     }
     (cluster, delays)

@@ -2,7 +2,7 @@
 //! continue with it when all assigners are dead.
 
 use mandoline::{Clerk, Generation};
-use mandoline_dev::bench::processes::{Cluster, address};
+use mandoline_tests::cluster::{Cluster, address};
 use mandoline_tests::command::assert_fails;
 use mandoline_tests::http::{HttpResponse, ask, until_ready};
 use mandoline_tests::paths::program;

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use mandoline_core::model::assignment::Assignment;
-use mandoline_dev::bench::processes::Cluster;
+use mandoline_tests::cluster::Cluster;
 use mandoline_tests::command::{mandoline, text};
 use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::paths::{needed_path, repository_path};

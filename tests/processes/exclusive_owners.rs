@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use mandoline_core::log::feature::Feature;
 use mandoline_core::model::spec::{Consistency, JobSpec};
-use mandoline_dev::bench::processes::{Cluster, ProxyOptions, TaskProcess, page};
 use mandoline_proto::pb;
+use mandoline_tests::cluster::{Cluster, ProxyOptions, TaskProcess};
 use mandoline_tests::command::{assert_success, run};
+use mandoline_tests::http::page;
 use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::wait::TEST_TIMEOUT;
 use rustix::process::Signal;
@@ -97,7 +98,7 @@ async fn a_crashed_owner_keeps_its_keys_until_its_lease_is_over() {
 async fn an_owner_that_slept_answers_for_nothing_that_went_meanwhile() {
     let (cluster, owner, other) = two_tasks(&job(Consistency::Exclusive)).await;
     let key = settled_key_of(&cluster, &owner).await;
-    owner.process.signal(Signal::STOP).unwrap();
+    owner.process.signal(Signal::STOP);
     until_served(&other, key, Instant::now()).await;
 
     // A task that wakes up joins the job again. Within milliseconds, the leader would then give
@@ -108,7 +109,7 @@ async fn an_owner_that_slept_answers_for_nothing_that_went_meanwhile() {
     // This request arrives during the suspension, and the task answers it afterwards.
     let request = tokio::spawn(async move { ask(&mut None, owner.address, "GET", key).await });
     tokio::task::yield_now().await;
-    owner.process.signal(Signal::CONT).unwrap();
+    owner.process.signal(Signal::CONT);
     let response = timeout(TEST_TIMEOUT, request).await.unwrap().unwrap().unwrap();
     assert!(matches!(response.status, 421 | 503), "{response:?}");
     for _ in 0..20 {
@@ -197,7 +198,7 @@ async fn restart_all(consistency: Consistency) -> (usize, String) {
         let response = ask(&mut connection, proxy.address, "GET", key).await.unwrap();
         left += usize::from(response.status == 200);
     }
-    (left, tasks.iter().map(|task| task.process.log()).collect())
+    (left, tasks.iter().map(|task| task.process.stderr()).collect())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 
 use mandoline::Clerk;
-use mandoline_dev::bench::processes::Cluster;
+use mandoline_tests::cluster::Cluster;
 use mandoline_tests::command::{run, text};
 use mandoline_tests::http::{metrics_page, until_ready};
 use mandoline_tests::jobs::apply_job;

@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::routing::get;
 use http::StatusCode;
-use mandoline_dev::bench::processes::{Process, free_port};
 use mandoline_tests::command::command_of;
+use mandoline_tests::ports::free_port;
+use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -59,7 +60,7 @@ impl AgentOptions<'_> {
         let mut command = command_of(Path::new("env"), &[]);
         command.args(self.store_url.map(|url| format!("MANDOLINE_STORE={url}")));
         command.arg(self.program).args(line.split_whitespace()).args(["--", "sh", "-c", &script]);
-        let mut agent = Process::spawn(command, name, self.log_folder).unwrap();
+        let mut agent = Process::spawn_logged(command, name, self.log_folder).unwrap();
 
         let mut server = Server {
             address,
@@ -79,7 +80,7 @@ impl Server {
     pub(crate) async fn start_next(&mut self, agent: &mut Process) {
         let prefix = listen_prefix(self.address);
         let listen: SocketAddr = until("the agent's command", || {
-            assert!(agent.ended().is_none(), "{}", agent.log_tail());
+            assert!(agent.exit_status().is_none(), "{}", agent.log_tail());
             let log = agent.log();
             let mut starts = log.lines().filter_map(|it| it.strip_prefix(&prefix)?.parse().ok());
             starts.nth(self.serving.len())

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use mandoline_access::caller_token::TokenDigest;
 use mandoline_core::model::key_hash::SliceKey;
-use mandoline_dev::bench::processes::ProxyOptions;
 use mandoline_distributor::connect::Connector;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
+use mandoline_tests::cluster::ProxyOptions;
 use mandoline_tests::command::{run, run_with, text};
 use mandoline_tests::http::ask;
 use mandoline_tests::jobs::{cluster_with_job, cluster_with_task};

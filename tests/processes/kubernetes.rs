@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use mandoline_core::model::spec::JobSpec;
-use mandoline_dev::bench::processes::Cluster;
 use mandoline_proto::pb::{JobStatus, TaskStatus};
+use mandoline_tests::cluster::Cluster;
 use mandoline_tests::command::{assert_success, mandoline, run, run_with, text};
 use mandoline_tests::http::until_ready;
 use mandoline_tests::jobs::cluster_with_job;

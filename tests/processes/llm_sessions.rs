@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::key_recipe::LLM_SESSION;
-use mandoline_dev::bench::processes::Cluster;
 use mandoline_proto::pb;
+use mandoline_tests::cluster::Cluster;
 use mandoline_tests::command::{run, text};
 use mandoline_tests::http::{ask, until_ready};
 use mandoline_tests::jobs::cluster_with_job;

@@ -4,7 +4,7 @@
 use std::process::Command;
 
 use mandoline::Clerk;
-use mandoline_dev::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
+use mandoline_tests::cluster::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
 use mandoline_tests::http::{HttpResponse, ask, metrics_page};
 use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::paths::program;

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use mandoline_core::model::spec::JobSpec;
 use mandoline_core::proxies::pause_flags::{AtEnd, PauseOrder, PauseScope};
-use mandoline_dev::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess, page};
 use mandoline_proto::pb;
+use mandoline_tests::cluster::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
+use mandoline_tests::http::page;
 use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::wait::TEST_TIMEOUT;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 
 use mandoline_core::model::spec::JobSpec;
-use mandoline_dev::bench::processes::{Cluster, TaskProcess};
+use mandoline_tests::cluster::{Cluster, TaskProcess};
 use mandoline_tests::command::{run, text};
 use mandoline_tests::http::{ask, metrics_page, until_ready};
 use mandoline_tests::jobs::cluster_with_task;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
 
 use mandoline_core::model::spec::JobSpec;
-use mandoline_dev::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
+use mandoline_tests::cluster::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
 use mandoline_tests::command::{assert_success, run};
 use mandoline_tests::http::{HttpResponse, ask, metrics_page, try_ask};
 use mandoline_tests::jobs::cluster_with_task;
@@ -224,7 +224,7 @@ impl Scene {
             until("a request after the reload", || (served.load(Relaxed) > before).then_some(()));
         }
         save(&self.file, PLAIN);
-        self.proxy.process.signal(Signal::HUP).unwrap();
+        self.proxy.process.signal(Signal::HUP);
         until("the file to be in force after SIGHUP", || (!self.has_new_route()).then_some(()));
         assert!(self.number("mandoline_proxy_reloads_total") >= 100);
     }

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use mandoline_core::model::spec::{Consistency, JobSpec};
-use mandoline_dev::bench::processes::{ProxyOptions, TaskProcess};
+use mandoline_tests::cluster::{ProxyOptions, TaskProcess};
 use mandoline_tests::command::run;
 use mandoline_tests::http::{HttpResponse, ask};
 use mandoline_tests::jobs::{cluster_with_job, cluster_with_task};
@@ -45,9 +45,9 @@ async fn an_exclusive_key_is_held_while_no_assigner_answers_and_then_the_cause_i
     let is_refused = || ask(task.address, "GET", KEY, "").filter(|response| response.status == 503);
 
     let node = cluster.nodes[0].process.as_ref().unwrap();
-    node.signal(Signal::STOP).unwrap();
+    node.signal(Signal::STOP);
     until("the lease to end", is_refused);
-    let response = ask_held(patient.address, patient.admin, || node.signal(Signal::CONT).unwrap());
+    let response = ask_held(patient.address, patient.admin, || node.signal(Signal::CONT));
     assert!(response.status < 300, "{response:?}");
 
     cluster.kill_nodes();

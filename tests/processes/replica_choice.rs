@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mandoline_core::model::spec::{JobSpec, ReplicaBounds};
-use mandoline_dev::bench::processes::{Cluster, ProxyOptions};
 use mandoline_proto::pb;
+use mandoline_tests::cluster::{Cluster, ProxyOptions};
 use mandoline_tests::command::{json, run, text};
 use mandoline_tests::http::{ask as get, metrics_page};
 use mandoline_tests::jobs::{cluster_with_job, cluster_with_task};

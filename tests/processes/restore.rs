@@ -4,12 +4,13 @@
 use std::path::Path;
 
 use mandoline_core::model::spec::{Consistency, JobSpec};
-use mandoline_dev::bench::processes::{Cluster, Process, ProxyOptions, TaskProcess};
 use mandoline_proto::pb;
+use mandoline_tests::cluster::{Cluster, ProxyOptions, TaskProcess};
 use mandoline_tests::command::{generation_of, run, run_with, text};
 use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::paths::{path_in, program};
 use mandoline_tests::ports::free_addresses;
+use mandoline_tests::process::Process;
 use mandoline_tests::wait::TEST_TIMEOUT;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -36,7 +37,7 @@ fn lock_task(cluster: &Cluster, name: &str) -> TaskProcess {
     let args = ["demo", "task", "--job", "locks", "--name", name, "--listen", &address.to_string()];
     let more = ["--watch-listen", &watch.to_string(), "--assigners", &assigners.join(",")];
     let args: Vec<String> = args.iter().chain(&more).map(ToString::to_string).collect();
-    let process = Process::start(program(), name, &args, cluster.dir()).unwrap();
+    let process = Process::start_logged(program(), name, &args, cluster.dir()).unwrap();
     TaskProcess { name: name.to_owned(), address, watch, process }
 }
 

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use mandoline_core::model::spec::{Consistency, JobSpec};
-use mandoline_dev::bench::processes::{Cluster, ProxyOptions, TaskProcess};
 use mandoline_proto::pb;
+use mandoline_tests::cluster::{Cluster, ProxyOptions, TaskProcess};
 use mandoline_tests::command::{run, text};
 use mandoline_tests::http::ask;
 use mandoline_tests::jobs::cluster_with_job;

@@ -1,5 +1,5 @@
-//! `mandoline bench same`: checks that the proxy, the stub, backhaul and Python find the same owner
-//! for a key, at one generation of a real cluster.
+//! The proxy, the stub and backhaul find the same owner for a key, at one generation of a real
+//! cluster. `clients::same_owners` compares the libraries of other languages.
 //!
 //! An assigner runs as a process. 32 tasks in this process register with it, each with its own
 //! socket. Once the assignment is frozen, every router gets the same random keys:
@@ -9,22 +9,17 @@
 //! | stub | the route that `clerk.channel` and `RouteLayer` share; a client below it returns the chosen task |
 //! | proxy | its own stages up to the point of sending, `DryRun` |
 //! | backhaul | the owner's layer has to serve; another task's may not forward, and has to name the owner |
-//! | Python | by the files of `--write`, which its test reads: the assignment, the keys, their owners |
 //!
 //! For some more keys, real requests are sent: through a proxy process, by the stub over gRPC, and
 //! to any task by HTTP and by gRPC. The answering task returns its name.
 
 use std::convert::Infallible;
 use std::fmt::Write as _;
-use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use bytes::Bytes;
-use clap::Args;
 use http::uri::PathAndQuery;
 use http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Empty};
@@ -38,15 +33,17 @@ use mandoline::http::replay::{BoxError, ReplayBody};
 use mandoline::http::route::{RouteError, RouteLayer, ToTask};
 use mandoline::{Assignment, Clerk, SessionId, SliceKey, Slicelet};
 use mandoline_core::model::spec::JobSpec;
-use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
 use mandoline_proxy::active_config::{ActiveConfig, RunningServices};
 use mandoline_proxy::config::ProxyConfig;
 use mandoline_proxy::explain::dry_run::DryRun;
+use mandoline_tests::cluster::{Cluster, ProxyOptions};
+use mandoline_tests::echo::{EchoApp, KEY_HEADER, serve};
+use mandoline_tests::jobs::cluster_with_job;
+use mandoline_tests::wait::TEST_TIMEOUT;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
-use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tonic::body::Body;
@@ -56,107 +53,6 @@ use tonic::transport::Endpoint;
 use tonic_prost::ProstCodec;
 use tower::util::BoxService;
 use tower::{Layer, Service, ServiceExt, service_fn};
-
-use crate::bench::echo::{EchoApp, KEY_HEADER, serve};
-use crate::bench::interruptible::{STOPPED, until_stopped};
-use crate::bench::processes::{Cluster, ProxyOptions};
-
-/// Checks that all routers find the same owner for a key
-///
-/// Starts an assigner and a proxy as separate processes on loopback, and 32 tasks in this one. They
-/// stop with this command. Exits with 1 if any two answers differ.
-///
-/// Example: mandoline bench same --keys 1000000 --json
-#[derive(Debug, Args)]
-#[command(verbatim_doc_comment)]
-pub(crate) struct SameArgs {
-    /// Number of random keys, of 1 to 64 bytes; a quarter of them are grouped
-    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
-    keys: u32,
-    /// Number of further keys to send real requests for, in each of five ways
-    #[arg(long, default_value_t = 2_000)]
-    calls: u32,
-    /// Seed of the random keys
-    #[arg(long, default_value_t = 7)]
-    seed: u64,
-    /// Write the assignment, the keys and their owners to this directory, for tests in other
-    /// languages
-    #[arg(long, value_name = "DIR")]
-    write: Option<PathBuf>,
-    /// Print the results as one JSON object on a line; everything else goes to stderr
-    #[arg(long)]
-    json: bool,
-}
-
-/// Runs the benchmark until its end or a signal.
-pub(crate) async fn run(args: SameArgs) -> Result<ExitCode, UserError> {
-    let Some(results) = until_stopped(measure(&args)).await? else {
-        return Ok(ExitCode::from(STOPPED));
-    };
-    let SameOwnerResults { keys, calls, slices, tasks, generation, ref mismatches } = results;
-    let total = mismatches.total();
-    if args.json {
-        println!(
-            "{}",
-            json!({
-                "keys": keys, "calls": calls, "slices": slices, "tasks": tasks, "generation": generation,
-                "differ": {
-                    "stub": mismatches.stub, "proxy": mismatches.proxy, "backhaul": mismatches.backhaul,
-                    "called": mismatches.called,
-                },
-                "differ_total": total,
-            })
-        );
-    } else {
-        println!(
-            "{keys} keys and {calls} calls over {slices} slices of {tasks} tasks at generation {generation}: {total} answers differ"
-        );
-    }
-    Ok(if total == 0 { ExitCode::SUCCESS } else { ExitCode::from(1) })
-}
-
-struct SameOwnerResults {
-    keys: u32,
-    calls: u32,
-    slices: usize,
-    tasks: usize,
-    generation: String,
-    mismatches: OwnerMismatches,
-}
-
-/// How many answers differed from the clerk's, by router.
-#[derive(Default)]
-struct OwnerMismatches {
-    stub: u64,
-    proxy: u64,
-    backhaul: u64,
-    called: u64,
-}
-
-impl OwnerMismatches {
-    /// Counts a different answer, and prints the first few.
-    fn note(
-        &mut self,
-        counter: impl Fn(&mut Self) -> &mut u64,
-        is_same: bool,
-        random_key: &RandomKey,
-    ) {
-        if !is_same {
-            *counter(self) += 1;
-            if self.total() <= SHOWN {
-                eprintln!(
-                    "different owners for {:?} (slice key {})",
-                    random_key.uri(),
-                    random_key.slice_key()
-                );
-            }
-        }
-    }
-
-    const fn total(&self) -> u64 {
-        self.stub + self.proxy + self.backhaul + self.called
-    }
-}
 
 /// A key, with its group if it has one.
 struct RandomKey {
@@ -191,17 +87,6 @@ impl RandomKey {
         }
         uri
     }
-
-    /// Writes the lengths of the group (65535: no group) and the key, then both.
-    fn write(&self, into: &mut Vec<u8>) {
-        let lengths = [
-            self.group.as_ref().map_or(u16::MAX, |group| group.len() as u16),
-            self.key.len() as u16,
-        ];
-        into.extend(lengths.map(u16::to_le_bytes).as_flattened());
-        into.extend(self.group.iter().flatten());
-        into.extend(&self.key);
-    }
 }
 
 fn percent(bytes: &[u8]) -> String {
@@ -222,23 +107,23 @@ impl Drop for LocalTask {
     }
 }
 
-async fn measure(args: &SameArgs) -> anyhow::Result<SameOwnerResults> {
-    let cluster = Cluster::start(&std::env::current_exe()?, 1).await?;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_routers_find_the_same_owner() -> anyhow::Result<()> {
     let spec = JobSpec {
         balance_every: Duration::from_millis(100),
         // Long, so that no task counts as lost when many share a processor.
         heartbeat: Duration::from_secs(5),
         ..JobSpec::new("kv".parse()?)
     };
-    cluster.apply(&(&spec).into(), START_WITHIN).await?;
+    let cluster = cluster_with_job(1, &(&spec).into()).await;
     let clerk = Clerk::builder("kv").sources(cluster.addresses()).start()?;
     let mut tasks = start_tasks(&cluster, &clerk).await?;
-    cluster.served("kv", TASKS, START_WITHIN).await?;
+    cluster.served("kv", TASKS, TEST_TIMEOUT).await?;
 
     let many = async |_: &Cluster| {
         clerk.assignment().filter(|known| known.slices.count() >= SLICES_MIN).map(drop)
     };
-    cluster.until("a thousand slices", START_WITHIN, many).await?;
+    cluster.until("a thousand slices", TEST_TIMEOUT, many).await?;
     let freeze = pb::FreezeJobRequest { job: "kv".to_owned(), unfreeze: false };
     cluster.admin(0).freeze_job(freeze).await?;
     let assignment = until_unchanged(&cluster, &clerk, &tasks).await?;
@@ -249,25 +134,11 @@ async fn measure(args: &SameArgs) -> anyhow::Result<SameOwnerResults> {
             *known.with_context(|| format!("{} is not a registered task", task.address))?.0;
     }
 
-    let mut mismatches = OwnerMismatches::default();
-    compare_routing(args, &assignment, &clerk, &tasks, &mut mismatches).await?;
-    compare_calls(args, &cluster, &clerk, &tasks, &mut mismatches).await?;
-    ensure!(
-        clerk.assignment().is_some_and(|known| known.generation == assignment.generation),
-        "the assignment changed during the comparison"
-    );
-
-    if let Some(dir) = &args.write {
-        write_fixtures(dir, args, &cluster, &assignment, &tasks).await?;
-    }
-    Ok(SameOwnerResults {
-        keys: args.keys,
-        calls: args.calls,
-        slices: assignment.slices.count(),
-        tasks: tasks.len(),
-        generation: assignment.generation.to_string(),
-        mismatches,
-    })
+    compare_routing(&assignment, &clerk, &tasks).await?;
+    compare_calls(&cluster, &clerk, &tasks).await?;
+    let generation = clerk.assignment().map(|known| known.generation);
+    assert_eq!(generation, Some(assignment.generation), "the assignment is frozen");
+    Ok(())
 }
 
 /// Starts the tasks. Their `session` is a placeholder until the caller has the assignment.
@@ -296,59 +167,51 @@ async fn until_unchanged(
     tasks: &[LocalTask],
 ) -> anyhow::Result<Arc<Assignment>> {
     let poll = async |cluster: &Cluster| {
-        let generation = cluster.served("kv", TASKS, START_WITHIN).await.ok()?.generation?.into();
+        let generation = cluster.served("kv", TASKS, TEST_TIMEOUT).await.ok()?.generation?.into();
         let same = |known: mandoline::Generation| known == generation;
         let known = clerk.assignment().filter(|known| same(known.generation))?;
         tasks.iter().all(|task| same(task.slicelet.generation())).then_some(known)
     };
     cluster
-        .until("the cluster, the clerk and all tasks to have one generation", START_WITHIN, poll)
+        .until("the cluster, the clerk and all tasks to have one generation", TEST_TIMEOUT, poll)
         .await
 }
 
 /// Compares the owners that the routers find, without sending requests.
 async fn compare_routing(
-    args: &SameArgs,
     assignment: &Assignment,
     clerk: &Clerk,
     tasks: &[LocalTask],
-    mismatches: &mut OwnerMismatches,
 ) -> anyhow::Result<()> {
     let mut routers = [
         AllRouters::of(KeyFrom::path(0), clerk, tasks)?,
         AllRouters::of("query:group/path:0".parse()?, clerk, tasks)?,
     ];
-    let mut prng = SplitMix64::seed_from_u64(args.seed);
-    let mut task_prng = SplitMix64::seed_from_u64(!args.seed);
-    for nth in 0..args.keys {
+    let mut prng = SplitMix64::seed_from_u64(1);
+    for nth in 0..KEYS {
         let random_key = RandomKey::draw(&mut prng, nth);
         let owner = owner_of(assignment, &random_key, tasks)?;
         let other =
-            (owner + 1 + task_prng.random_range(0..tasks.len() as u64 - 1) as usize) % tasks.len();
+            (owner + 1 + prng.random_range(0..tasks.len() as u64 - 1) as usize) % tasks.len();
         let AllRouters { stub, proxy, layers } =
             &mut routers[usize::from(random_key.group.is_some())];
-        let request =
-            Request::get(random_key.uri()).header("host", "kv").body(Empty::<Bytes>::new())?;
+        let uri = random_key.uri();
+        let request = Request::get(&uri).header("host", "kv").body(Empty::<Bytes>::new())?;
         let session = tasks[owner].session;
 
         let chosen = stub.call(request.clone()).await?.into_body();
-        mismatches.note(|mismatches| &mut mismatches.stub, chosen == session, &random_key);
+        assert_eq!(chosen, session, "the stub, for {uri}");
         let chosen = proxy.first(request.clone().into_parts().0);
-        let is_same = chosen == Ok((session, assignment.generation));
-        mismatches.note(|mismatches| &mut mismatches.proxy, is_same, &random_key);
+        assert_eq!(chosen, Ok((session, assignment.generation)), "the proxy, for {uri}");
         // Without hops left, a task either serves the request or names the owner.
         let mut request = request;
         request.headers_mut().insert(HOPS, HeaderValue::from_static("0"));
         let owner_response = layers[owner].send(request.clone()).await;
         let other_response = layers[other].send(request).await;
         let named_owner = other_response.headers().get(OWNER).map(HeaderValue::as_bytes);
-        let is_same = owner_response.status() == StatusCode::OK
-            && other_response.status() == StatusCode::MISDIRECTED_REQUEST
-            && named_owner == Some(tasks[owner].address.as_bytes());
-        mismatches.note(|mismatches| &mut mismatches.backhaul, is_same, &random_key);
-        if (nth + 1).is_multiple_of(100_000) {
-            eprintln!("{} of {} keys", nth + 1, args.keys);
-        }
+        assert_eq!(owner_response.status(), StatusCode::OK, "the owner, for {uri}");
+        assert_eq!(other_response.status(), StatusCode::MISDIRECTED_REQUEST, "{uri}");
+        assert_eq!(named_owner, Some(tasks[owner].address.as_bytes()), "backhaul, for {uri}");
     }
     Ok(())
 }
@@ -414,11 +277,9 @@ impl LayeredTask {
 
 /// Sends real requests in each way, and compares the names of the answering tasks.
 async fn compare_calls(
-    args: &SameArgs,
     cluster: &Cluster,
     clerk: &Clerk,
     tasks: &[LocalTask],
-    mismatches: &mut OwnerMismatches,
 ) -> anyhow::Result<()> {
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await?;
     let client = Client::builder(TokioExecutor::new()).build_http::<NoBody>();
@@ -429,8 +290,8 @@ async fn compare_calls(
         Ok(Endpoint::from_shared(format!("http://{}", task.address))?.connect_lazy())
     };
     let plain = tasks.iter().map(plain).collect::<anyhow::Result<Vec<_>>>()?;
-    let mut prng = SplitMix64::seed_from_u64(args.seed ^ CALLS_SEED_MASK);
-    for _ in 0..args.calls {
+    let mut prng = SplitMix64::seed_from_u64(2);
+    for _ in 0..CALLS {
         let length = 1 + prng.random_range(0..LENGTH_MAX);
         // Visible ASCII, which fits a header, and percent-encoded a path.
         let key: Vec<u8> =
@@ -449,11 +310,7 @@ async fn compare_calls(
             call_grpc(channel.clone(), &header).await?,
             call_grpc(plain[at].clone(), &header).await?,
         ];
-        mismatches.note(
-            |mismatches| &mut mismatches.called,
-            names.iter().all(|name| *name == owner),
-            &random_key,
-        );
+        assert_eq!(names, [owner.as_str(); 5], "{}", random_key.uri());
     }
     Ok(())
 }
@@ -479,44 +336,12 @@ where
     Ok(client.unary(request, path, codec).await?.into_inner())
 }
 
-/// Writes the files for tests in other languages.
-async fn write_fixtures(
-    dir: &Path,
-    args: &SameArgs,
-    cluster: &Cluster,
-    assignment: &Assignment,
-    tasks: &[LocalTask],
-) -> anyhow::Result<()> {
-    let mut keys = Vec::new();
-    let mut owners = String::new();
-    let mut prng = SplitMix64::seed_from_u64(args.seed);
-    for nth in 0..args.keys {
-        let random_key = RandomKey::draw(&mut prng, nth);
-        random_key.write(&mut keys);
-        writeln!(owners, "{}", tasks[owner_of(assignment, &random_key, tasks)?].address)?;
-    }
-    fs::write(dir.join("keys"), keys)?;
-    fs::write(dir.join("owners"), owners)?;
-    // The format of a clerk's cache, from which it can start without an assigner.
-    let path = dir.join("assignment");
-    let clerk = Clerk::builder("kv").sources(cluster.addresses()).cache(&path).start()?;
-    let is_cached = async |_: &Cluster| {
-        let same =
-            clerk.assignment().is_some_and(|known| known.generation == assignment.generation);
-        (same && path.exists()).then_some(())
-    };
-    cluster.until("the clerk to cache the assignment", START_WITHIN, is_cached).await
-}
-
 /// Number of tasks, and the least number of slices.
 const TASKS: usize = 32;
 const SLICES_MIN: usize = 1_000;
-/// How many differences are printed.
-const SHOWN: u64 = 10;
+/// Keys that are only routed: twenty for each slice.
+const KEYS: u32 = 20_000;
+/// Keys for which real requests are sent, in each of five ways.
+const CALLS: u32 = 200;
 /// Longest key or group, in bytes.
 const LENGTH_MAX: u64 = 64;
-/// Gives real requests other keys than the comparison without requests.
-const CALLS_SEED_MASK: u64 = 1 << 32;
-
-/// How long anything may take to start on a busy machine.
-const START_WITHIN: Duration = Duration::from_secs(60);

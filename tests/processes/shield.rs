@@ -3,7 +3,7 @@
 use std::fs;
 
 use mandoline_core::model::internal_jobs::LIMITS_JOB;
-use mandoline_dev::bench::processes::{ProxyOptions, ProxyProcess};
+use mandoline_tests::cluster::{ProxyOptions, ProxyProcess};
 use mandoline_tests::http::{ask, metrics_page};
 use mandoline_tests::jobs::cluster_with_task;
 use mandoline_tests::ports::free_addresses;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use mandoline::Clerk;
 use mandoline_core::model::spec::{JobSpec, Ratio, Spill};
-use mandoline_dev::bench::processes::{Cluster, ProxyOptions};
 use mandoline_proto::pb;
+use mandoline_tests::cluster::{Cluster, ProxyOptions};
 use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::wait::TEST_TIMEOUT;
 use tokio::time::Instant;

@@ -9,7 +9,7 @@ use mandoline::slicelet::{Builder, Shutdown};
 use mandoline::transfer::{HandOff, Pass, Sink, Source, State};
 use mandoline::{Slice, Slicelet};
 use mandoline_core::model::spec::{Consistency, JobSpec};
-use mandoline_dev::bench::processes::Cluster;
+use mandoline_tests::cluster::Cluster;
 use mandoline_tests::command::{assert_success, run, text};
 use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::wait::{TEST_TIMEOUT, eventually, until};

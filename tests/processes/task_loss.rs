@@ -1,7 +1,7 @@
 //! A task dies or drains. Measures which requests notice, and for how long.
 
 use mandoline::clerk::Clerk;
-use mandoline_dev::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
+use mandoline_tests::cluster::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
 use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::wait::TEST_TIMEOUT;
 use rustix::process::Signal;
@@ -63,7 +63,7 @@ async fn no_request_fails_when_a_task_is_killed_or_hangs() {
         let keys = scene.keys_of("kv-1");
         assert!((20..KEYS / 2).contains(&keys.len()), "kv-1 has {} of {KEYS} keys", keys.len());
 
-        victim.process.signal(signal).unwrap();
+        victim.process.signal(signal);
         scene.cluster.served("kv", TASKS - 1, TEST_TIMEOUT).await.unwrap();
         let lost = Instant::now();
         let poll = async |_: &Cluster| scene.callers.answered(&keys, lost).then_some(());
@@ -87,7 +87,7 @@ async fn no_request_fails_when_a_task_is_killed_and_back_in_its_place_at_once() 
     for _ in 0..3 {
         let mut old = scene.tasks.remove(1);
         let keys = scene.keys_of("kv-1");
-        old.process.signal(Signal::KILL).unwrap();
+        old.process.signal(Signal::KILL);
         old.process.wait_ended(TEST_TIMEOUT).await.unwrap();
         let back = Instant::now();
         scene.tasks.insert(1, scene.cluster.start_task_at("kv-1", old.address, old.watch).unwrap());

@@ -2,12 +2,11 @@
 
 use std::process::Output;
 
-use mandoline_dev::bench::processes::free_ports_in_a_row;
 use mandoline_tests::command::{assert_success, json, mandoline, run, run_with, text};
 use mandoline_tests::http::{ask, until_ready};
 use mandoline_tests::nodes::spawn_node;
 use mandoline_tests::paths::path_in;
-use mandoline_tests::ports::local;
+use mandoline_tests::ports::{free_ports_in_a_row, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 

@@ -3,8 +3,8 @@
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
-use mandoline_dev::bench::processes::{Cluster, ProxyOptions};
 use mandoline_proto::pb;
+use mandoline_tests::cluster::{Cluster, ProxyOptions};
 use mandoline_tests::command::{run, text};
 use mandoline_tests::http::ask;
 use mandoline_tests::jobs::cluster_with_job;

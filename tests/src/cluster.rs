@@ -1,4 +1,7 @@
 //! Starts assigner nodes, tasks and proxies as processes, and waits for states of their cluster.
+//!
+//! Each process can be killed or stopped, and restarted with its data on disk. The lab starts its
+//! clusters here too, so nothing in this module panics when a process fails.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -13,9 +16,11 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
-use crate::bench::processes::pages::{CALL_WITHIN, is_ready, page};
-use crate::bench::processes::process::{POLL_EVERY, Process};
-use crate::free_ports::free_port;
+use crate::http::{CALL_WITHIN, is_ready, page};
+use crate::paths::echo_task;
+use crate::ports::free_port;
+use crate::process::Process;
+use crate::wait::POLL_EVERY;
 
 /// The assigner nodes. Starts tasks and proxies for them, too. `MANDOLINE_KEEP=1` keeps their logs
 /// and data.
@@ -99,7 +104,7 @@ impl Cluster {
     pub fn start_node(&mut self, index: usize) -> anyhow::Result<()> {
         let args = self.node_args(index);
         let name = format!("node-{}", index + 1);
-        let process = Process::start(&self.program, &name, &args, self.dir.path())?;
+        let process = Process::start_logged(&self.program, &name, &args, self.dir.path())?;
         self.nodes[index].process = Some(process);
         Ok(())
     }
@@ -266,18 +271,15 @@ impl Cluster {
         args.extend(["--watch-listen".to_owned(), watch.to_string()]);
         args.extend(["--assigners".to_owned(), self.assigners()]);
         args.extend(self.access.task_flags.clone());
-        let process = Process::start(&self.program, name, &args, self.dir.path())?;
+        let process = Process::start_logged(&self.program, name, &args, self.dir.path())?;
         Ok(TaskProcess { name: name.to_owned(), address, watch, process })
     }
 
     /// Starts a task of job `kv` that forwards requests for keys of other tasks.
     pub fn start_echo(&self, name: &str) -> anyhow::Result<EchoProcess> {
         let address = free_port()?;
-        let mut args = split_args("bench echo");
-        args.extend(["--name".to_owned(), name.to_owned()]);
-        args.extend(["--listen".to_owned(), address.to_string()]);
-        args.extend(["--assigners".to_owned(), self.assigners()]);
-        let process = Process::start(&self.program, name, &args, self.dir.path())?;
+        let args = [name.to_owned(), address.to_string(), self.assigners()];
+        let process = Process::start_logged(&echo_task(), name, &args, self.dir.path())?;
         Ok(EchoProcess { name: name.to_owned(), address, process })
     }
 
@@ -303,11 +305,11 @@ impl Cluster {
             args.extend(["--cache".to_owned(), cache.display().to_string()]);
         }
         args.extend(options.flags);
-        let process = Process::start(&self.program, name, &args, self.dir.path())?;
+        let process = Process::start_logged(&self.program, name, &args, self.dir.path())?;
         let mut proxy = ProxyProcess { address: listen, admin, watch, process };
         let end = Instant::now() + START_WITHIN;
         while !is_ready(admin).await {
-            let ended = proxy.process.ended();
+            let ended = proxy.process.exit_status();
             if ended.is_some() || Instant::now() >= end {
                 bail!(
                     "{name} is not ready at {listen}, ended: {ended:?}\n{}",

@@ -1,4 +1,4 @@
-//! The application that benches and tests send requests to: a task that returns its name, and
+//! The application that tests send requests to: a task that returns its name, and
 //! forwards requests for keys of other tasks. The path chooses the action. The key is in the header
 //! `x-shard-key`, unless the caller names another source.
 //!
@@ -11,15 +11,12 @@
 //! | any other | answers with the task's name |
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
 use std::pin::Pin;
-use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use clap::Args;
 use http::{Request, Response};
 use http_body::{Body, Frame};
 use http_body_util::combinators::UnsyncBoxBody;
@@ -31,9 +28,7 @@ use hyper_util::service::TowerToHyperService;
 use mandoline::http::backhaul::BackhaulLayer;
 use mandoline::http::key::KeyFrom;
 use mandoline::http::replay::BoxError;
-use mandoline::{Address, Clerk, Slicelet};
-use mandoline_cli_support::shutdown_signal;
-use mandoline_core::model::user_error::UserError;
+use mandoline::{Clerk, Slicelet};
 use mandoline_distributor::accept::Acceptor;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -42,69 +37,27 @@ use tonic_prost::ProstCodec;
 use tower::{Layer, Service, service_fn};
 
 /// The header that has the key by default.
-pub(crate) const KEY_HEADER: &str = "x-shard-key";
+pub const KEY_HEADER: &str = "x-shard-key";
 /// Size of the pieces that are sent and read.
 const PART_BYTES: usize = 64 * 1_024;
 
 /// A body of any kind.
-pub(crate) type AnyBody = UnsyncBoxBody<Bytes, BoxError>;
-
-/// Runs the task that the benches send requests to
-#[derive(Debug, Args)]
-pub(crate) struct EchoArgs {
-    /// The task's name
-    #[arg(long)]
-    name: String,
-    /// Address of the task
-    #[arg(long)]
-    listen: SocketAddr,
-    /// Addresses of assigners; without any, the task serves every key
-    #[arg(long, value_delimiter = ',')]
-    assigners: Vec<Address>,
-}
-
-/// Serves until a signal, then drains.
-pub(crate) async fn run(args: EchoArgs) -> Result<ExitCode, UserError> {
-    let stop = shutdown_signal::on_signal()?;
-    let failed =
-        |error: &dyn std::error::Error| UserError::new("the task did not start").because(error);
-    let listener = TcpListener::bind(args.listen).await.map_err(|error| failed(&error))?;
-    let app = EchoApp::new(&args.name);
-    if args.assigners.is_empty() {
-        let serving = serve(listener, service_fn(move |request| app.clone().respond(request)));
-        tokio::select! {
-            () = serving => {}
-            () = stop.cancelled() => {}
-        }
-        return Ok(ExitCode::SUCCESS);
-    }
-    let slicelet =
-        Slicelet::builder("kv", &args.name, &args.listen.to_string()).assigners(&args.assigners);
-    let slicelet = Arc::new(slicelet.start().map_err(|error| failed(&error))?);
-    let clerk = Clerk::builder("kv").sources(&args.assigners).start();
-    let clerk = clerk.map_err(|error| failed(&error))?;
-    let service = app.forwarding(&slicelet, clerk, KeyFrom::header(KEY_HEADER));
-    let serving = tokio::spawn(serve(listener, service));
-    stop.cancelled().await;
-    slicelet.shutdown().await;
-    serving.abort();
-    Ok(ExitCode::SUCCESS)
-}
+pub type AnyBody = UnsyncBoxBody<Bytes, BoxError>;
 
 /// The application.
 #[derive(Clone, Debug)]
-pub(crate) struct EchoApp {
+pub struct EchoApp {
     name: Arc<str>,
     broken_bodies: Arc<AtomicU64>,
 }
 
 impl EchoApp {
-    pub(crate) fn new(name: &str) -> Self {
+    pub fn new(name: &str) -> Self {
         Self { name: name.into(), broken_bodies: Arc::default() }
     }
 
     /// Serves the keys of `slicelet`, and forwards requests for the others.
-    pub(crate) fn forwarding(
+    pub fn forwarding(
         self,
         slicelet: &Arc<Slicelet>,
         clerk: Clerk,
@@ -122,10 +75,7 @@ impl EchoApp {
     }
 
     /// Answers a request.
-    pub(crate) async fn respond<B>(
-        self,
-        request: Request<B>,
-    ) -> Result<Response<AnyBody>, Infallible>
+    async fn respond<B>(self, request: Request<B>) -> Result<Response<AnyBody>, Infallible>
     where
         B: Body<Data = Bytes> + Send + 'static,
         B::Error: Into<BoxError> + Send,
@@ -206,7 +156,7 @@ struct FillerBody {
 }
 
 /// Returns a body of this many bytes.
-pub(crate) fn filler_body(bytes: u64) -> AnyBody {
+pub fn filler_body(bytes: u64) -> AnyBody {
     any_body(FillerBody { left: bytes, counter: BrokenBodyCounter(None) })
 }
 
@@ -232,7 +182,7 @@ impl Body for FillerBody {
 static PART: [u8; PART_BYTES] = [0; PART_BYTES];
 
 /// Boxes a body of any kind.
-pub(crate) fn any_body<B>(body: B) -> AnyBody
+pub fn any_body<B>(body: B) -> AnyBody
 where
     B: Body<Data = Bytes> + Send + 'static,
     B::Error: Into<BoxError>,
@@ -241,7 +191,7 @@ where
 }
 
 /// Serves HTTP/1.1 and HTTP/2 for as long as it is polled.
-pub(crate) async fn serve<S, B>(listener: TcpListener, service: S)
+pub async fn serve<S, B>(listener: TcpListener, service: S)
 where
     S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible>
         + Clone

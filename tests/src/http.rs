@@ -1,7 +1,12 @@
-//! A blocking HTTP/1.1 client without TLS.
+//! Minimal HTTP/1.1 clients without TLS: a blocking one, and an async one for pages such as
+//! `/readyz` and `/metrics`.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::timeout;
 
 use crate::command::text;
 use crate::wait::{TEST_TIMEOUT, until};
@@ -79,3 +84,25 @@ fn is_whole(response: &[u8]) -> bool {
     let length = length.and_then(|length| length.trim().parse::<usize>().ok());
     length.is_some_and(|length| response.len() >= end + 4 + length)
 }
+
+/// Returns true if `/readyz` answers 200.
+pub async fn is_ready(admin: SocketAddr) -> bool {
+    page(admin, "/readyz").await.is_some_and(|page| page.starts_with("HTTP/1.1 200"))
+}
+
+/// Fetches a page, and returns the response with its head.
+pub async fn page(address: SocketAddr, path: &str) -> Option<String> {
+    let fetch = async {
+        let mut stream = tokio::net::TcpStream::connect(address).await.ok()?;
+        let request =
+            format!("GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).await.ok()?;
+        let mut response = vec![];
+        stream.read_to_end(&mut response).await.ok()?;
+        String::from_utf8(response).ok()
+    };
+    timeout(CALL_WITHIN, fetch).await.ok().flatten()
+}
+
+/// Timeout of a page or a status call. A busy machine may stall for some seconds.
+pub(crate) const CALL_WITHIN: Duration = Duration::from_secs(10);

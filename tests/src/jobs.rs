@@ -1,8 +1,8 @@
 //! Creates jobs, and starts tasks of the sample service. `assigners` is the value of `--assigners`.
 
-use mandoline_dev::bench::processes::{Cluster, TaskProcess};
 use mandoline_proto::pb;
 
+use crate::cluster::{Cluster, TaskProcess};
 use crate::command::{assert_success, run_with};
 use crate::paths::program;
 use crate::process::Process;

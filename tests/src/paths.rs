@@ -18,6 +18,11 @@ pub fn program() -> &'static Path {
     &PROGRAM
 }
 
+/// Returns the program that runs [`crate::echo`] as a task. Cargo builds it with the tests.
+pub fn echo_task() -> PathBuf {
+    program().with_file_name("echo-task")
+}
+
 /// Returns the path in an environment variable, for an ignored test that needs another program.
 pub fn needed_path(variable: &str) -> PathBuf {
     let path = std::env::var_os(variable).map(PathBuf::from);

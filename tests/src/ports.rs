@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use mandoline_dev::bench::processes::free_port;
+pub use mandoline_dev::free_ports::{free_port, free_ports_in_a_row};
 
 /// Returns free ports that no other test gets.
 pub fn free_ports(count: usize) -> Vec<u16> {

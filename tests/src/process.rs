@@ -1,33 +1,48 @@
-//! A process that runs in the background while a test reads its output.
+//! A process that runs in the background: its start, output, signals and end.
 
+use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read};
-use std::process::{Child, Command, Stdio};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::Duration;
 
-use mandoline_dev::bench::processes::memory_kib;
+use anyhow::{Context, bail};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tokio::time::Instant;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep};
 
 use crate::command::{mandoline, text};
-use crate::wait::{TEST_TIMEOUT, pause, until};
+use crate::wait::{POLL_EVERY, TEST_TIMEOUT, pause, until};
 
-/// A failed test shows this much of each process's log.
-const LAST_LINES: usize = 25;
-
-/// A process of the binary. Dropping it kills it.
+/// A child process. Dropping it kills it.
+#[derive(Debug)]
 pub struct Process {
+    name: String,
     child: Child,
-    out: Arc<Mutex<String>>,
-    err: Arc<Mutex<String>>,
-    readers: Vec<std::thread::JoinHandle<()>>,
+    output: Output,
+}
+
+/// Where the output of a process goes.
+#[derive(Debug)]
+enum Output {
+    /// Threads read both streams into memory, line by line.
+    Captured { out: Arc<Mutex<String>>, err: Arc<Mutex<String>>, readers: Vec<JoinHandle<()>> },
+    /// Standard error goes to a file, and standard output is discarded. A file outlasts a restart,
+    /// and costs a bench no memory or CPU time.
+    LogFile(PathBuf),
 }
 
 impl Process {
+    /// Starts the binary under test, and captures its output.
     pub fn start(args: &[&str]) -> Self {
         Self::spawn(mandoline(args))
     }
 
+    /// Starts a command, and captures its output.
     pub fn spawn(mut command: Command) -> Self {
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("the binary starts");
@@ -37,12 +52,67 @@ impl Process {
             read(child.stdout.take().expect("it is piped"), Arc::clone(&out)),
             read(child.stderr.take().expect("it is piped"), Arc::clone(&err)),
         ];
-        Self { child, out, err, readers }
+        let name = format!("process {}", child.id());
+        Self { name, child, output: Output::Captured { out, err, readers } }
+    }
+
+    /// Starts `program` with `args`, and appends its log to `DIR/NAME.log`.
+    pub fn start_logged(
+        program: &Path,
+        name: &str,
+        args: &[String],
+        dir: &Path,
+    ) -> anyhow::Result<Self> {
+        let mut command = Command::new(program);
+        command.args(args);
+        Self::spawn_logged(command, name, dir)
+    }
+
+    /// Does the same for a command, without the environment variables that would configure it.
+    pub fn spawn_logged(mut command: Command, name: &str, dir: &Path) -> anyhow::Result<Self> {
+        let log = dir.join(format!("{name}.log"));
+        let file = File::options()
+            .create(true)
+            .append(true)
+            .open(&log)
+            .with_context(|| format!("cannot write {}", log.display()))?;
+        for (variable, _) in std::env::vars_os() {
+            // The user may set the log level.
+            let is_ours = variable.to_string_lossy().starts_with("MANDOLINE_");
+            if is_ours && variable != "MANDOLINE_LOG" {
+                command.env_remove(variable);
+            }
+        }
+        let child = command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(file)
+            .spawn()
+            .with_context(|| format!("cannot start {:?} as {name}", command.get_program()))?;
+        Ok(Self { name: name.to_owned(), child, output: Output::LogFile(log) })
     }
 
     /// Returns the standard output so far.
     pub fn stdout(&self) -> String {
-        self.out.lock().expect("readers do not panic").clone()
+        match &self.output {
+            Output::Captured { out, .. } => out.lock().expect("readers do not panic").clone(),
+            Output::LogFile(_) => String::new(),
+        }
+    }
+
+    /// Returns the standard error so far. In a log file, it includes earlier runs.
+    pub fn stderr(&self) -> String {
+        match &self.output {
+            Output::Captured { err, .. } => err.lock().expect("readers do not panic").clone(),
+            Output::LogFile(path) => text(&fs::read(path).unwrap_or_default()),
+        }
+    }
+
+    /// Returns the last lines of the standard error.
+    pub fn log_tail(&self) -> String {
+        let log = self.stderr();
+        let lines: Vec<&str> = log.lines().collect();
+        lines[lines.len().saturating_sub(LAST_LINES)..].join("\n")
     }
 
     /// Returns the memory that the process uses.
@@ -64,11 +134,6 @@ impl Process {
     #[cfg(not(target_os = "linux"))]
     pub fn limit_descriptors(&self, _: Option<u64>) -> Option<u64> {
         panic!("only Linux can change the limits of another process");
-    }
-
-    /// Returns the standard error so far.
-    pub fn stderr(&self) -> String {
-        self.err.lock().expect("readers do not panic").clone()
     }
 
     /// Waits for a line with this beginning, and returns the rest of it.
@@ -100,7 +165,7 @@ impl Process {
     fn wait_for<T>(&mut self, what: &str, find: impl Fn(&str) -> Option<T>) -> T {
         let deadline = Instant::now() + TEST_TIMEOUT;
         loop {
-            let ended = self.child.try_wait().expect("the child is ours");
+            let ended = self.exit_status();
             let all = format!("{}\n{}", self.stdout(), self.stderr());
             if let Some(found) = all.lines().find_map(&find) {
                 return found;
@@ -120,34 +185,84 @@ impl Process {
 
     /// Sends a signal.
     pub fn signal(&self, signal: Signal) {
-        let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
-        kill_process(pid.expect("a child has a number"), signal).expect("the process is there");
+        kill_process(Pid::from_child(&self.child), signal).expect("the process is there");
     }
 
-    /// Waits for the end of the process, and returns its exit code.
+    /// Asks the process to shut down (SIGTERM).
+    pub fn terminate(&self) -> anyhow::Result<()> {
+        kill_process(Pid::from_child(&self.child), Signal::TERM)
+            .with_context(|| format!("cannot signal {}", self.name))
+    }
+
+    /// Kills the process as a power failure would, and returns at once.
+    pub fn kill(&mut self) {
+        // Fails only if the process has ended already.
+        drop(self.child.kill());
+    }
+
+    /// Returns the exit status if the process has ended.
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
+        self.child.try_wait().expect("the child is ours")
+    }
+
+    /// Blocks until the process has ended and its output is read, and returns its exit code.
     pub fn ended(&mut self) -> Option<i32> {
-        let status =
-            until("the process to end", || self.child.try_wait().expect("the child is ours"));
-        self.readers.drain(..).for_each(|reader| reader.join().expect("reading does not panic"));
+        let status = until("the process to end", || self.exit_status());
+        if let Output::Captured { readers, .. } = &mut self.output {
+            readers.drain(..).for_each(|reader| reader.join().expect("reading does not panic"));
+        }
         status.code()
+    }
+
+    /// Waits until the process has ended.
+    pub async fn wait_ended(&mut self, within: Duration) -> anyhow::Result<ExitStatus> {
+        let end = Instant::now() + within;
+        loop {
+            if let Some(status) = self.exit_status() {
+                return Ok(status);
+            }
+            if Instant::now() >= end {
+                bail!("{} is still running after {within:?}:\n{}", self.name, self.log_tail());
+            }
+            sleep(POLL_EVERY).await;
+        }
+    }
+
+    /// Waits until `address` accepts connections. Returns false if the process ends first, or after
+    /// `within`.
+    pub async fn wait_listening(&mut self, address: SocketAddr, within: Duration) -> bool {
+        let end = Instant::now() + within;
+        while TcpStream::connect(address).await.is_err() {
+            if self.exit_status().is_some() || Instant::now() >= end {
+                return false;
+            }
+            sleep(POLL_EVERY).await;
+        }
+        true
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // The process may have ended already.
-        self.child.kill().ok();
-        self.child.wait().ok();
+        self.kill();
+        // The killed process ends at once; this removes the zombie.
+        drop(self.child.wait());
         if std::thread::panicking() {
-            let log = self.stderr();
-            let lines: Vec<&str> = log.lines().collect();
-            let last = &lines[lines.len().saturating_sub(LAST_LINES)..];
-            eprintln!("--- the last lines of process {}:\n{}", self.id(), last.join("\n"));
+            eprintln!("--- the last lines of {}:\n{}", self.name, self.log_tail());
         }
     }
 }
 
-fn read(from: impl Read + Send + 'static, into: Arc<Mutex<String>>) -> std::thread::JoinHandle<()> {
+/// Returns a figure from `/proc/PID/status`, such as `VmRSS:`.
+pub fn memory_kib(process: u32, field: &str) -> anyhow::Result<u64> {
+    let status = fs::read_to_string(format!("/proc/{process}/status"))
+        .context("cannot read the memory of a process: this needs Linux")?;
+    let value = status.lines().find_map(|line| line.strip_prefix(field));
+    let value = value.with_context(|| format!("process {process} has ended"))?;
+    Ok(value.trim().trim_end_matches(" kB").parse()?)
+}
+
+fn read(from: impl Read + Send + 'static, into: Arc<Mutex<String>>) -> JoinHandle<()> {
     std::thread::spawn(move || {
         let mut from = BufReader::new(from);
         let mut line = vec![];
@@ -157,3 +272,6 @@ fn read(from: impl Read + Send + 'static, into: Arc<Mutex<String>>) -> std::thre
         }
     })
 }
+
+/// An error or a failed test shows this much of a process's log.
+const LAST_LINES: usize = 25;

@@ -8,6 +8,10 @@ use tokio::time::Instant;
 /// cores.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The interval at which async code polls another process. A bench's times are at most this much
+/// too high.
+pub(crate) const POLL_EVERY: Duration = Duration::from_millis(5);
+
 /// Waits until `poll` returns something.
 pub fn until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + TEST_TIMEOUT;

@@ -108,7 +108,7 @@ pub struct TaskArgs {
 
 /// The configuration of a task.
 #[derive(Debug)]
-pub(crate) struct DemoTaskConfig {
+pub struct DemoTaskConfig {
     pub(crate) name: TaskName,
     pub(crate) job: JobName,
     pub(crate) listener: TcpListener,
@@ -166,7 +166,7 @@ impl TransferAccess {
 
 impl DemoTaskConfig {
     /// Returns the configuration of an ordinary task on loopback.
-    pub(crate) fn new(
+    pub fn new(
         name: TaskName,
         job: JobName,
         listener: TcpListener,
@@ -189,6 +189,11 @@ impl DemoTaskConfig {
             connector: Connector::default(),
             peering: TransferAccess { missing: Some("TLS"), ..TransferAccess::default() },
         }
+    }
+
+    /// Makes the task reach the assigners through this connector.
+    pub fn with_connector(self, connector: Connector) -> Self {
+        Self { connector, ..self }
     }
 }
 
@@ -236,7 +241,7 @@ impl KeyOwnership for CrashOnKey {
 
 /// A running task of the sample service.
 #[derive(Debug)]
-pub(crate) struct DemoTask {
+pub struct DemoTask {
     slicelet: Arc<Slicelet>,
     server: DemoServer,
     // Stops only the server.
@@ -245,7 +250,7 @@ pub(crate) struct DemoTask {
 
 impl DemoTask {
     /// Starts serving, and asks for slices.
-    pub(crate) fn start(setup: DemoTaskConfig) -> Result<Self, UserError> {
+    pub fn start(setup: DemoTaskConfig) -> Result<Self, UserError> {
         let name = setup.name;
         let failed = |error: &dyn std::error::Error| {
             UserError::new(format!("task {name} did not start")).caused_by(error)
@@ -336,7 +341,7 @@ impl DemoTask {
     }
 
     /// Serves until the slices have moved away, then stops.
-    pub(crate) async fn drain(self) -> Shutdown {
+    pub async fn drain(self) -> Shutdown {
         let how = self.slicelet.shutdown().await;
         // Callers with an old assignment get a 421, rather than a refused connection.
         tokio::time::sleep(LINGER).await;
@@ -345,7 +350,7 @@ impl DemoTask {
     }
 
     /// Stops at once.
-    pub(crate) async fn end(self) {
+    pub async fn end(self) {
         self.stop.cancel();
         self.server.finished().await;
     }

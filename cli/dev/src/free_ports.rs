@@ -1,4 +1,4 @@
-//! Hands out free ports of loopback, so that benches and tests can run at the same time.
+//! Hands out free ports of loopback, so that `dev`, benches and tests can run at the same time.
 
 use std::collections::VecDeque;
 use std::net::{SocketAddr, UdpSocket};

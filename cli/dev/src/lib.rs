@@ -1,13 +1,11 @@
-//! Programs to try and measure Mandoline: the sample service, a cluster in one process, load
-//! drivers, benches and the simulator's commands. The binary mounts them as `demo`, `dev`, `bench`
-//! and `sim`.
+//! The commands to try Mandoline with: the sample service (`demo`), a cluster in one process with
+//! its load (`dev`), and the simulator (`sim`). The lab and the tests use some of their parts.
 
-mod cpu_clock;
-mod quantile;
-mod free_ports;
+pub mod cpu_clock;
+pub mod quantile;
+pub mod free_ports;
 mod demo;
-mod drive;
+pub mod drive;
 pub mod demo_task;
 pub mod dev;
-pub mod bench;
 pub mod sim;

@@ -210,10 +210,9 @@ fn anchor(heading: &str) -> String {
 }
 
 /// The title of each set of shared options, a command that has them, and their flags.
-const SHARED: [(&str, &str, &str); 5] = [
+const SHARED: [(&str, &str, &str); 4] = [
     ("General options", "status", "--log-format --help --version"),
     ("JSON output", "status", "--json"),
-    ("JSON results", "bench crash", "--json"),
     ("Connection options", "status", "--assigners --timeout"),
     (
         "Access options",

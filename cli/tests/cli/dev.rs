@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpListener};
 use std::process::Command;
 
-use mandoline_dev::bench::processes::free_ports_in_a_row;
 use mandoline_tests::command::{assert_success, generation_of, json, mandoline, run, text};
 use mandoline_tests::http::ask;
 use mandoline_tests::paths::{path_in, program};
+use mandoline_tests::ports::free_ports_in_a_row;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use rustix::process::{Pid, Signal, test_kill_process};

@@ -3,7 +3,7 @@
 
 use std::net::TcpListener;
 
-use mandoline_tests::command::{assert_fails, assert_success, mandoline, run, run_with, text};
+use mandoline_tests::command::{assert_success, mandoline, run, run_with, text};
 use mandoline_tests::paths::write_file;
 use mandoline_tests::ports::free_address;
 
@@ -155,20 +155,6 @@ fn help_is_help() {
         page.contains("churn_budget: 100%") && page.contains("mandoline job apply kv.yaml"),
         "{page}"
     );
-}
-
-#[test]
-fn benches_refuse_sizes_that_make_no_sense() {
-    for (words, why) in [
-        ("bench handoff --moves 0", "0 is not in 1..=10000"),
-        ("bench handoff --state-kib 65537", "65537 is not in 0..=65536"),
-        ("bench crash --kills 0", "0 is not in 1..=1000"),
-        ("bench rolling --tasks 1", "1 is not in 2..=50"),
-        ("bench rolling --keys 99", "99 is not in 100..=1000000"),
-        ("bench rolling --rate many", "invalid value 'many'"),
-    ] {
-        assert_fails(&words.split(' ').collect::<Vec<_>>(), 2, why);
-    }
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The requests of `bench caches`, and their outcomes.
+//! The requests of `mandoline-lab caches`, and their outcomes.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -7,13 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::Method;
+use mandoline_dev::drive::client::{DriverClient, DriverReply};
 use mandoline_sim::workload::{Sampler, Workload};
 use rand::SeedableRng;
 use rand_xoshiro::SplitMix64;
 use tokio::task::JoinSet;
 use tokio::time::{interval, timeout};
-
-use crate::drive::client::{DriverClient, DriverReply};
 
 /// A sequence of keys. All balancers get the same one.
 pub(super) struct KeyStream {

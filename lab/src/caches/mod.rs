@@ -1,4 +1,4 @@
-//! `mandoline bench caches`: Mandoline, nginx's ring and HAProxy's bounded ring, each in front of
+//! `mandoline-lab caches`: Mandoline, nginx's ring and HAProxy's bounded ring, each in front of
 //! real caches of limited capacity.
 //!
 //! All trials run at the same time, each with caches of its own and the same keys. A trial warms
@@ -20,10 +20,10 @@ use mandoline_core::model::user_error::UserError;
 use mandoline_sim::workload::Workload;
 use serde_json::{Value, json};
 
-use crate::bench::caches::load::KeyStream;
-use crate::bench::caches::servers::{Balancer, BalancerKind, Server};
-use crate::bench::interruptible::{STOPPED, until_stopped};
-use crate::bench::processes::{HAPROXY, NGINX};
+use crate::caches::load::KeyStream;
+use crate::caches::servers::{Balancer, BalancerKind, Server};
+use crate::interruptible::{STOPPED, until_stopped};
+use crate::programs::{HAPROXY, NGINX};
 
 /// Compares Mandoline with nginx and HAProxy in front of real caches
 ///
@@ -36,7 +36,7 @@ use crate::bench::processes::{HAPROXY, NGINX};
 /// HITS%, BUSIEST% (relative to the mean) and FAILED% cover the time after the warm-up and the
 /// change. HIGHEST-RATE is the highest rate without a failed request, in requests per second.
 ///
-/// Example: mandoline bench caches --json
+/// Example: mandoline-lab caches --json
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct CachesArgs {
@@ -63,7 +63,7 @@ fn above_zero(text: &str) -> Result<HumanDuration, String> {
 }
 
 /// Runs the benchmark until its end or a signal.
-pub(crate) async fn run(args: CachesArgs) -> Result<ExitCode, UserError> {
+pub(crate) async fn run(args: CachesArgs, program: &Path) -> Result<ExitCode, UserError> {
     if let Some(missing) = [NGINX, HAPROXY].iter().find(|program| !Path::new(program).exists()) {
         return Err(UserError::new("the benchmark needs nginx and HAProxy")
             .because(format!("there is no {missing}"))
@@ -71,7 +71,7 @@ pub(crate) async fn run(args: CachesArgs) -> Result<ExitCode, UserError> {
     }
     eprintln!("warming up for {0}, measuring for {0}, then raising the rate", args.phase);
     let pairs = CASES.iter().flat_map(|case| BalancerKind::ALL.map(|kind| (case, kind)));
-    let trials = try_join_all(pairs.map(|(case, kind)| trial(&args, case, kind)));
+    let trials = try_join_all(pairs.map(|(case, kind)| trial(&args, program, case, kind)));
     let Some(rows) = until_stopped(trials).await? else { return Ok(ExitCode::from(STOPPED)) };
     if args.json {
         println!("{}", json!({ "trials": rows }));
@@ -93,14 +93,19 @@ struct Case {
 }
 
 /// Runs one case with one balancer, and returns its figures.
-async fn trial(args: &CachesArgs, case: &Case, kind: BalancerKind) -> anyhow::Result<Value> {
+async fn trial(
+    args: &CachesArgs,
+    program: &Path,
+    case: &Case,
+    kind: BalancerKind,
+) -> anyhow::Result<Value> {
     let capacity = f64::from(args.capacity);
     let [before, after] = case.caches;
     let mut caches = vec![Server::cache(0, capacity / case.slowdown).await?];
     for number in 1..after {
         caches.push(Server::cache(number, capacity).await?);
     }
-    let mut balancer = Balancer::start(kind, &caches[..before]).await?;
+    let mut balancer = Balancer::start(kind, program, &caches[..before]).await?;
     let mut keys = KeyStream::new(args.load);
     keys.send(balancer.address(), case.rate * capacity, args.phase.0).await;
     if after != before {

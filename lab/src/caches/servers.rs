@@ -1,4 +1,4 @@
-//! The processes of `bench caches`: nginx as a cache, and the balancers in front of it.
+//! The processes of `mandoline-lab caches`: nginx as a cache, and the balancers in front of it.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -7,11 +7,12 @@ use std::process::Command;
 
 use anyhow::bail;
 use mandoline_core::model::spec::{JobSpec, Ratio, Spill};
+use mandoline_tests::cluster::{Cluster, ProxyOptions, ProxyProcess, START_WITHIN};
+use mandoline_tests::ports::free_port;
+use mandoline_tests::process::Process;
 use tempfile::TempDir;
 
-use crate::bench::processes::{
-    Cluster, HAPROXY, NGINX, Process, ProxyOptions, ProxyProcess, START_WITHIN, free_port,
-};
+use crate::programs::{HAPROXY, NGINX};
 
 /// A running nginx or HAProxy, with its files.
 pub(super) struct Server {
@@ -23,7 +24,7 @@ pub(super) struct Server {
 impl Server {
     /// Starts a cache that serves this many requests a second.
     pub(super) async fn cache(number: usize, capacity: f64) -> anyhow::Result<Self> {
-        let http = include_str!("../../../bench/caches/cache.conf")
+        let http = include_str!("../../caches/cache.conf")
             .replace("@name@", &format!("cache-{number}"))
             .replace("@capacity@", &format!("{:.0}", capacity * 60.0))
             .replace("@queue@", &QUEUE.to_string());
@@ -32,7 +33,7 @@ impl Server {
 
     async fn ring(caches: &[Self]) -> anyhow::Result<Self> {
         let servers: Vec<_> = caches.iter().map(|it| format!("server {};", it.address)).collect();
-        let http = include_str!("../../../bench/caches/ring.conf");
+        let http = include_str!("../../caches/ring.conf");
         Self::nginx(&http.replace("@servers@", &servers.join(" "))).await
     }
 
@@ -40,12 +41,12 @@ impl Server {
         let line =
             |(number, cache): (usize, &Self)| format!("  server s{number} {}", cache.address);
         let servers: Vec<_> = caches.iter().enumerate().map(line).collect();
-        let configuration = include_str!("../../../bench/caches/haproxy.cfg");
+        let configuration = include_str!("../../caches/haproxy.cfg");
         Self::start(HAPROXY, "-f", &configuration.replace("@servers@", &servers.join("\n"))).await
     }
 
     async fn nginx(http: &str) -> anyhow::Result<Self> {
-        let frame = include_str!("../../../bench/caches/nginx.conf");
+        let frame = include_str!("../../caches/nginx.conf");
         Self::start(NGINX, "-c", &frame.replace("@http@", http)).await
     }
 
@@ -61,7 +62,7 @@ impl Server {
         fs::write(&file, configuration)?;
         let mut command = Command::new(program);
         command.arg(flag).arg(file);
-        let mut process = Process::spawn(command, "server", dir.path())?;
+        let mut process = Process::spawn_logged(command, "server", dir.path())?;
         if !process.wait_listening(address, START_WITHIN).await {
             bail!("{program} does not listen at {address}:\n{}", process.log_tail());
         }
@@ -100,8 +101,12 @@ pub(super) enum Balancer {
 }
 
 impl Balancer {
-    pub(super) async fn start(kind: BalancerKind, caches: &[Server]) -> anyhow::Result<Self> {
-        let sharder = async |spill| Sharder::start(spill, caches).await.map(Box::new);
+    pub(super) async fn start(
+        kind: BalancerKind,
+        program: &Path,
+        caches: &[Server],
+    ) -> anyhow::Result<Self> {
+        let sharder = async |spill| Sharder::start(program, spill, caches).await.map(Box::new);
         Ok(match kind {
             BalancerKind::Mandoline => Self::Mandoline(sharder(None).await?),
             BalancerKind::MandolineSpill => Self::Mandoline(sharder(Some(SPILL)).await?),
@@ -136,9 +141,12 @@ pub(super) struct Sharder {
 }
 
 impl Sharder {
-    async fn start(spill: Option<Spill>, caches: &[Server]) -> anyhow::Result<Self> {
-        let program = std::env::current_exe()?;
-        let cluster = Cluster::start(&program, 1).await?;
+    async fn start(
+        program: &Path,
+        spill: Option<Spill>,
+        caches: &[Server],
+    ) -> anyhow::Result<Self> {
+        let cluster = Cluster::start(program, 1).await?;
         cluster
             .apply(&(&JobSpec { spill, ..JobSpec::new("kv".parse()?) }).into(), START_WITHIN)
             .await?;
@@ -146,7 +154,7 @@ impl Sharder {
         let mut command = Command::new(program);
         command.args(["agent", "--job", "kv", "--assigners", cluster.addresses()[0].as_str()]);
         command.arg("--file").arg(cluster.dir().join(LIST));
-        let agent = Process::spawn(command, "agent", cluster.dir())?;
+        let agent = Process::spawn_logged(command, "agent", cluster.dir())?;
         cluster.served("kv", caches.len(), START_WITHIN).await?;
         let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await?;
         Ok(Self { proxy, _agent: agent, cluster })

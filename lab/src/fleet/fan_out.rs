@@ -10,16 +10,15 @@ use anyhow::ensure;
 use futures_util::future::try_join_all;
 use mandoline_core::model::generation::Generation;
 use mandoline_proto::pb;
+use mandoline_tests::cluster::{Cluster, START_WITHIN};
+use mandoline_tests::http::page;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use crate::bench::fleet::server::{JOB, JobSize, Server};
-use crate::bench::fleet::sessions::{Session, Traffic};
-use crate::bench::fleet::streams::{
-    EventStream, GrpcStream, WINDOW_MAX_BYTES, connect, framed, scratch,
-};
-use crate::bench::metrics_page::MetricsPage;
-use crate::bench::processes::{Cluster, START_WITHIN, page};
+use crate::fleet::server::{JOB, JobSize, Server};
+use crate::fleet::sessions::{Session, Traffic};
+use crate::fleet::streams::{EventStream, GrpcStream, WINDOW_MAX_BYTES, connect, framed, scratch};
+use crate::metrics_page::MetricsPage;
 
 /// The protocol of a watcher.
 #[derive(Clone, Copy, Debug, Serialize)]

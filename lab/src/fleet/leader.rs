@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use futures_util::future::try_join_all;
+use mandoline_tests::cluster::START_WITHIN;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use crate::bench::fleet::server::{JobSize, Server, default_spec};
-use crate::bench::fleet::sessions::{Fleet, Session, report};
-use crate::bench::fleet::streams::connect;
-use crate::bench::processes::START_WITHIN;
+use crate::fleet::server::{JobSize, Server, default_spec};
+use crate::fleet::sessions::{Fleet, Session, report};
+use crate::fleet::streams::connect;
 
 /// The cost of a job whose load is even.
 #[derive(Debug, Serialize)]

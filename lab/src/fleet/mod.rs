@@ -1,4 +1,4 @@
-//! `mandoline bench fleet`: what thousands of tasks and watchers cost an assigner.
+//! `mandoline-lab fleet`: what thousands of tasks and watchers cost an assigner.
 //!
 //! Each case starts an assigner process of its own. This process plays all tasks and watchers, each
 //! on its own connection. The kernel counts the assigner's CPU time and memory.
@@ -11,7 +11,7 @@ mod fan_out;
 mod sizes;
 
 use std::fmt::Display;
-use std::path::PathBuf;
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -23,10 +23,10 @@ use mandoline_upstream::descriptors;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use crate::bench::fleet::fan_out::{WatchKind, WatcherCounts};
-use crate::bench::fleet::server::{JobSize, SLICES_EACH};
-use crate::bench::fleet::sizes::ClusterSize;
-use crate::bench::interruptible::{STOPPED, until_stopped};
+use crate::fleet::fan_out::{WatchKind, WatcherCounts};
+use crate::fleet::server::{JobSize, SLICES_EACH};
+use crate::fleet::sizes::ClusterSize;
+use crate::interruptible::{STOPPED, until_stopped};
 
 /// Measures the CPU time and memory that thousands of tasks and watchers cost an assigner
 ///
@@ -35,10 +35,10 @@ use crate::bench::interruptible::{STOPPED, until_stopped};
 /// machine at this moment, so they do not change the exit code.
 ///
 /// Examples:
-///   mandoline bench fleet --json
-///   mandoline bench fleet --only leader --tasks 2000
-///   mandoline bench fleet --only grpc,sse --watchers 2000,8000,16000
-///   mandoline bench fleet --only sizes --tasks 1000 --watchers 5000 --changes 60
+///   mandoline-lab fleet --json
+///   mandoline-lab fleet --only leader --tasks 2000
+///   mandoline-lab fleet --only grpc,sse --watchers 2000,8000,16000
+///   mandoline-lab fleet --only sizes --tasks 1000 --watchers 5000 --changes 60
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct FleetArgs {
@@ -63,9 +63,6 @@ pub(crate) struct FleetArgs {
     /// How many tasks register, or watchers connect, at the same moment
     #[arg(long, default_value_t = 1_000, value_parser = value_parser!(u16).range(1..=TASKS_MAX as i64))]
     at_once: u16,
-    /// Measure this `mandoline` binary in place of the running one
-    #[arg(long, value_name = "FILE")]
-    program: Option<PathBuf>,
     /// Print the results as one JSON object on a line; everything else goes to stderr
     #[arg(long)]
     json: bool,
@@ -92,14 +89,14 @@ enum FleetCase {
 }
 
 /// Runs the benchmark until its end or a signal.
-pub(crate) async fn run(args: FleetArgs) -> Result<ExitCode, UserError> {
+pub(crate) async fn run(args: FleetArgs, program: &Path) -> Result<ExitCode, UserError> {
     check_open_files(&args)?;
     if args.only.contains(&FleetCase::Sizes) && usize::from(args.tasks) == TASKS_MAX {
         let error =
             UserError::new("the case `sizes` replaces tasks, and a full job takes no new one");
         return Err(error.try_this(format!("give --tasks below {TASKS_MAX}")));
     }
-    let Some(results) = until_stopped(Box::pin(measure(&args))).await? else {
+    let Some(results) = until_stopped(Box::pin(measure(&args, program))).await? else {
         return Ok(ExitCode::from(STOPPED));
     };
     if args.json {
@@ -144,8 +141,7 @@ fn check_open_files(args: &FleetArgs) -> Result<(), UserError> {
 }
 
 /// Runs the cases, and prints each result as it comes. Returns the results of each case as a list.
-async fn measure(args: &FleetArgs) -> anyhow::Result<Map<String, Value>> {
-    let program = &args.program.clone().map_or_else(std::env::current_exe, Ok)?;
+async fn measure(args: &FleetArgs, program: &Path) -> anyhow::Result<Map<String, Value>> {
     let mut results = Map::new();
     let job = JobSize { tasks: args.tasks.into(), slices_each: args.slices_each };
     let window = Duration::from_secs(args.seconds.into());

@@ -15,14 +15,15 @@ use mandoline_core::model::slice_map::SliceMap;
 use mandoline_core::model::spec::JobSpec;
 use mandoline_core::model::task::{SessionId, Task, TaskInfo};
 use mandoline_proto::pb;
+use mandoline_tests::cluster::{Cluster, START_WITHIN};
+use mandoline_tests::http::{is_ready, page};
+use mandoline_tests::ports::free_port;
+use mandoline_tests::process::{Process, memory_kib};
 use serde::Serialize;
 use tonic_prost::prost::Message as _;
 
-use crate::bench::metrics_page::MetricsPage;
-use crate::bench::processes::{
-    Cluster, Process, START_WITHIN, free_port, is_ready, memory_kib, page,
-};
-use crate::bench::proxy::cpu;
+use crate::metrics_page::MetricsPage;
+use crate::proxy::cpu;
 
 /// The name of the job.
 pub(super) const JOB: &str = "kv";
@@ -96,7 +97,8 @@ impl Server {
         let address = free_port()?;
         let listen = ["--listen".to_owned(), address.to_string()];
         let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).chain(listen).collect();
-        let process = Process::start(&self.cluster.program, name, &args, self.cluster.dir())?;
+        let process =
+            Process::start_logged(&self.cluster.program, name, &args, self.cluster.dir())?;
         let ready = async |_: &Cluster| is_ready(address).await.then_some(());
         let started = self.cluster.until(name, START_WITHIN, ready).await;
         started.with_context(|| process.log_tail())?;
@@ -153,7 +155,7 @@ async fn restore(cluster: &Cluster, state: &ClusterState) -> anyhow::Result<()> 
     let file = file.display().to_string();
     let data = cluster.nodes[0].data.display().to_string();
     let args = ["snapshot", "restore", &file, "--data-dir", &data].map(str::to_owned);
-    let mut process = Process::start(&cluster.program, "restore", &args, cluster.dir())?;
+    let mut process = Process::start_logged(&cluster.program, "restore", &args, cluster.dir())?;
     let status = process.wait_ended(START_WITHIN).await?;
     ensure!(status.success(), "cannot restore a snapshot:\n{}", process.log_tail());
     Ok(())

@@ -13,8 +13,8 @@ use mandoline_proto::pb::session_request::Request;
 use tokio::time::{Instant, sleep};
 use tonic_prost::prost::Message as _;
 
-use crate::bench::fleet::server::{JOB, default_spec, first_key, task_info};
-use crate::bench::fleet::streams::{GrpcStream, WINDOW_MAX_BYTES, framed, scratch};
+use crate::fleet::server::{JOB, default_spec, first_key, task_info};
+use crate::fleet::streams::{GrpcStream, WINDOW_MAX_BYTES, framed, scratch};
 
 /// The session of one task.
 pub(super) struct Session {

@@ -11,17 +11,18 @@ use mandoline_core::model::generation::Generation;
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
 use mandoline_proto::pb::tasks_client::TasksClient;
+use mandoline_tests::cluster::ProxyOptions;
+use mandoline_tests::http::page;
 use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval};
 
-use crate::bench::fleet::fan_out::{WatchKind, WatchPort, Watchers};
-use crate::bench::fleet::leader::{attach, pause};
-use crate::bench::fleet::server::{JOB, JobSize, Server, default_spec};
-use crate::bench::fleet::sessions::{Fleet, nth_slice};
-use crate::bench::fleet::streams::{connect, wire_bytes};
-use crate::bench::metrics_page::MetricsPage;
-use crate::bench::processes::{ProxyOptions, page};
+use crate::fleet::fan_out::{WatchKind, WatchPort, Watchers};
+use crate::fleet::leader::{attach, pause};
+use crate::fleet::server::{JOB, JobSize, Server, default_spec};
+use crate::fleet::sessions::{Fleet, nth_slice};
+use crate::fleet::streams::{connect, wire_bytes};
+use crate::metrics_page::MetricsPage;
 use crate::quantile::upper_median;
 
 /// The work of a cluster with one job.

@@ -9,12 +9,15 @@ use std::time::Duration;
 use anyhow::bail;
 use clap::ValueEnum;
 use mandoline_core::model::user_error::UserError;
+use mandoline_tests::http::is_ready;
+use mandoline_tests::ports::free_port;
+use mandoline_tests::process::Process;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 
-use crate::bench::processes::{HAPROXY, NGINX, Process, free_port, is_ready};
-use crate::bench::proxy::cpu::{LOAD_CORE, PROXY_CORE, on_core};
-use crate::bench::proxy::load::{self, LoadKind};
+use crate::programs::{HAPROXY, NGINX};
+use crate::proxy::cpu::{LOAD_CORE, PROXY_CORE, on_core};
+use crate::proxy::load::{self, LoadKind};
 
 /// A proxy that is compared, with its load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -64,10 +67,10 @@ struct ContenderProfile {
     load: LoadKind,
 }
 
-/// Names a file of `cli/dev/bench/proxy`.
+/// Names a file of `lab/proxy`.
 macro_rules! configuration {
     ($file:literal) => {
-        include_str!(concat!("../../../bench/proxy/", $file))
+        include_str!(concat!("../../proxy/", $file))
     };
 }
 
@@ -263,7 +266,7 @@ impl ContenderSetup {
                 on_core(PROXY_CORE, program, ["proxy", "--config", &file])
             }
         };
-        let mut process = Process::spawn(command, &contender.to_string(), &self.dir)?;
+        let mut process = Process::spawn_logged(command, &contender.to_string(), &self.dir)?;
 
         let end = Instant::now() + START_WITHIN;
         loop {
@@ -276,7 +279,7 @@ impl ContenderSetup {
             if is_serving {
                 return Ok(RunningContender { contender, address, process });
             }
-            if process.ended().is_some() || Instant::now() >= end {
+            if process.exit_status().is_some() || Instant::now() >= end {
                 bail!("{contender} does not serve at {address}:\n{}", process.log_tail());
             }
             sleep(Duration::from_millis(5)).await;

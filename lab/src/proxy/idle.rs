@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use mandoline_tests::process::memory_kib;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
-use crate::bench::processes::memory_kib;
-use crate::bench::proxy::contenders::{ProxyContender, RunningContender};
+use crate::proxy::contenders::{ProxyContender, RunningContender};
 
 /// The memory of one idle connection.
 pub(crate) struct IdleMemory {

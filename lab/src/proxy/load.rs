@@ -10,8 +10,8 @@ use anyhow::{Context, ensure};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use crate::bench::proxy::cpu::{LOAD_CORE, on_core};
-use crate::bench::proxy::origin::{GRPC, MESSAGE};
+use crate::proxy::cpu::{LOAD_CORE, on_core};
+use crate::proxy::origin::{GRPC, MESSAGE};
 use crate::quantile::nearest_index;
 
 /// Number of keep-alive connections.
@@ -81,9 +81,9 @@ pub(crate) struct Latency {
 
 /// Writes the tools' input files.
 pub(crate) fn write(dir: &Path) -> anyhow::Result<()> {
-    fs::write(dir.join("requests.lua"), include_str!("../../../bench/proxy/requests.lua"))?;
+    fs::write(dir.join("requests.lua"), include_str!("../../proxy/requests.lua"))?;
     fs::write(dir.join("message"), MESSAGE)?;
-    fs::write(dir.join("server.pem"), include_str!("../../../bench/proxy/server.pem"))?;
+    fs::write(dir.join("server.pem"), include_str!("../../proxy/server.pem"))?;
     Ok(())
 }
 

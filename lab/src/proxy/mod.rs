@@ -1,13 +1,13 @@
-//! `mandoline bench proxy`: the CPU time of a request in our proxy, compared with nginx and
+//! `mandoline-lab proxy`: the CPU time of a request in our proxy, compared with nginx and
 //! HAProxy.
 //!
 //! All proxies run at the same time, each with one worker on the first core, and are loaded in
 //! turns or together. The load and the tasks use the second core. The kernel counts the CPU
 //! time of each proxy's threads. A ratio is the median of the ratios in each round, so other work
-//! on the machine affects both sides alike. The configurations are in `cli/dev/bench/proxy/`.
+//! on the machine affects both sides alike. The configurations are in `lab/proxy/`.
 
-pub(in crate::bench) mod origin;
-pub(in crate::bench) mod cpu;
+pub(crate) mod origin;
+pub(crate) mod cpu;
 mod load;
 mod contenders;
 mod idle;
@@ -27,28 +27,30 @@ use mandoline_core::model::slice::Slice;
 use mandoline_core::model::spec::JobSpec;
 use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
+use mandoline_tests::cluster::Cluster;
+use mandoline_tests::ports::free_port;
+use mandoline_tests::process::Process;
 use mandoline_upstream::descriptors;
 use serde_json::json;
 
-use crate::bench::interruptible::{STOPPED, until_stopped};
-use crate::bench::processes::{Cluster, Process, free_port};
-use crate::bench::proxy::contenders::{ContenderSetup, ProxyContender, RunningContender};
-use crate::bench::proxy::idle::IdleMemory;
-use crate::bench::proxy::load::{Latency, LoadResult};
-use crate::bench::proxy::ratios::{RoundCosts, median};
+use crate::interruptible::{STOPPED, until_stopped};
+use crate::proxy::contenders::{ContenderSetup, ProxyContender, RunningContender};
+use crate::proxy::idle::IdleMemory;
+use crate::proxy::load::{Latency, LoadResult};
+use crate::proxy::ratios::{RoundCosts, median};
 
 /// Measures the CPU time of a request in the proxy, compared with nginx and HAProxy
 ///
-/// Needs their Debian packages, and names the missing ones; see cli/dev/bench/proxy/README.md.
+/// Needs their Debian packages, and names the missing ones; see lab/proxy/README.md.
 /// Everything runs on loopback and stops with this command. The figures hold for this machine at
 /// this moment, so they do not change the exit code: it is 1 only if requests failed. A proxy that
 /// serves no request ends the run with an error.
 ///
 /// Examples:
-///   mandoline bench proxy --quick
-///   mandoline bench proxy --json
-///   mandoline bench proxy --only bare,haproxy-map --rounds 21
-///   mandoline bench proxy --only bare,shield --together
+///   mandoline-lab proxy --quick
+///   mandoline-lab proxy --json
+///   mandoline-lab proxy --only bare,haproxy-map --rounds 21
+///   mandoline-lab proxy --only bare,shield --together
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct ProxyBenchArgs {
@@ -68,9 +70,6 @@ pub(crate) struct ProxyBenchArgs {
     /// Measure only these proxies
     #[arg(long, value_enum, value_delimiter = ',', value_name = "NAME,..")]
     only: Vec<ProxyContender>,
-    /// Measure this `mandoline` binary in place of the running one
-    #[arg(long, value_name = "FILE")]
-    program: Option<PathBuf>,
     /// Also measure this `mandoline` binary, under the name `other`, with the configuration of
     /// `bare`
     #[arg(long, value_name = "FILE")]
@@ -81,10 +80,10 @@ pub(crate) struct ProxyBenchArgs {
 }
 
 /// Runs the benchmark until its end or a signal.
-pub(crate) async fn run(args: ProxyBenchArgs) -> Result<ExitCode, UserError> {
+pub(crate) async fn run(args: ProxyBenchArgs, program: &Path) -> Result<ExitCode, UserError> {
     let contenders = args.contenders();
     contenders::check(&contenders)?;
-    let Some(results) = until_stopped(Box::pin(measure(&args, &contenders))).await? else {
+    let Some(results) = until_stopped(Box::pin(measure(&args, program, &contenders))).await? else {
         return Ok(ExitCode::from(STOPPED));
     };
     if args.json {
@@ -128,13 +127,14 @@ struct AddedLatency {
 
 async fn measure(
     args: &ProxyBenchArgs,
+    program: &Path,
     contenders: &[ProxyContender],
 ) -> anyhow::Result<ProxyBenchResults> {
-    let program = args.program.clone().map_or_else(std::env::current_exe, Ok)?;
-    let cluster = Cluster::start(&program, 1).await?;
+    let cluster = Cluster::start(program, 1).await?;
     let ports = [free_port()?, free_port()?, free_port()?, free_port()?];
     let assigner = cluster.nodes[0].client;
-    let _tasks = start_tasks(&program, &cluster, &ports, assigner).await?;
+    let _tasks = start_tasks(&cluster, &ports, assigner).await?;
+    let program = program.to_owned();
     let other = args.beside.clone();
     let setup = ContenderSetup { dir: cluster.dir().to_owned(), ports, assigner, program, other };
     setup.write()?;
@@ -259,7 +259,6 @@ async fn measure_added_latency(
 
 /// Starts one process with all four tasks, and pins each of 1,000 slices to one of them.
 async fn start_tasks(
-    program: &Path,
     cluster: &Cluster,
     ports: &[SocketAddr; 4],
     assigner: SocketAddr,
@@ -270,10 +269,10 @@ async fn start_tasks(
     let listen = ports.map(|port| port.to_string()).join(",");
     let command = cpu::on_core(
         cpu::LOAD_CORE,
-        program,
-        ["bench", "origin", "--listen", &listen, "--assigner", &assigner.to_string()],
+        &std::env::current_exe()?,
+        ["origin", "--listen", &listen, "--assigner", &assigner.to_string()],
     );
-    let process = Process::spawn(command, "tasks", cluster.dir())?;
+    let process = Process::spawn_logged(command, "tasks", cluster.dir())?;
     cluster.served("kv", ports.len(), START_WITHIN).await?;
 
     let leader = cluster.leader(START_WITHIN).await?;

@@ -27,7 +27,7 @@ use mandoline_core::model::user_error::UserError;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-/// Runs the tasks for `bench proxy`
+/// Runs the tasks for `mandoline-lab proxy`
 #[derive(Debug, Args)]
 pub(crate) struct OriginArgs {
     /// Addresses of the tasks, one for each
@@ -130,7 +130,7 @@ fn grpc_response() -> Response<OriginBody> {
 static BODY: LazyLock<Bytes> = LazyLock::new(|| vec![b'x'; 10 << 20].into());
 
 /// A page of text that never changes, so that runs of different versions compare.
-const PAGE: &[u8] = include_bytes!("../../../../../LICENSE");
+const PAGE: &[u8] = include_bytes!("../../../LICENSE");
 
 /// A gRPC message: not compressed, 64 bytes.
 pub(crate) const MESSAGE: &[u8; 69] = &{

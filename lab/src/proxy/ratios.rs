@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 
 use serde_json::{Map, Value};
 
-use crate::bench::proxy::contenders::ProxyContender;
+use crate::proxy::contenders::ProxyContender;
 
 /// CPU time of a request in microseconds, for each contender in each round.
 #[derive(Debug, Default)]

@@ -1,4 +1,4 @@
-//! `mandoline bench route`: the time to find a key's task, compared with other crates.
+//! `mandoline-lab route`: the time to find a key's task, compared with other crates.
 //!
 //! Every contender finds one of 50 tasks for the same keys of 16 bytes. The keys do not fit in the
 //! second-level cache. The contenders take turns in short batches, and their threads' CPU
@@ -6,9 +6,9 @@
 //! contender's batches.
 //!
 //! In other crates, hashing costs more than the look-up. So each is measured twice: as shipped, and
-//! with the XXH3 hash that we use. They are built in only with `--features bench`.
+//! with the XXH3 hash that we use. They are built in only with `--features other-crates`.
 
-#[cfg(feature = "bench")]
+#[cfg(feature = "other-crates")]
 mod other_crates;
 mod sample;
 
@@ -20,23 +20,23 @@ use mandoline::Clerk;
 use mandoline_cli_support::shutdown_signal;
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::user_error::UserError;
+use mandoline_dev::cpu_clock::cpu_time;
 use serde_json::{Map, json};
 
-use crate::bench::route::sample::{LookupKey, assignment, keys};
-use crate::cpu_clock::cpu_time;
 use crate::quantile::upper_median;
+use crate::route::sample::{LookupKey, assignment, keys};
 
 /// Measures how long it takes to find a key's task, compared with other crates
 ///
-/// The other crates are built in only with a feature, since nothing else needs them:
+/// The other crates are built in only with a feature, so that tests need not compile them:
 ///
-///     cargo run --release --features bench -- bench route
+///     cargo run --release -p mandoline-lab --features other-crates -- route
 ///
 /// Exits with 1 if Mandoline misses a goal. It may take at most 1.1 times as long as the fastest
 /// other crate with the same hash function, and half as long as the fastest with its default one.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
-pub(super) struct RouteArgs {
+pub(crate) struct RouteArgs {
     /// Number of batches for each contender; the result is their median
     #[arg(long, default_value_t = 101, value_parser = clap::value_parser!(u16).range(3..=10_000))]
     batches: u16,
@@ -56,10 +56,16 @@ enum LookupContenderKind {
     /// A variant of Mandoline's look-up.
     Variant,
     /// Another crate, with the same XXH3 hash.
-    #[cfg_attr(not(feature = "bench"), expect(dead_code, reason = "peers come with a feature"))]
+    #[cfg_attr(
+        not(feature = "other-crates"),
+        expect(dead_code, reason = "peers come with a feature")
+    )]
     PeerXxh3,
     /// Another crate, as shipped.
-    #[cfg_attr(not(feature = "bench"), expect(dead_code, reason = "peers come with a feature"))]
+    #[cfg_attr(
+        not(feature = "other-crates"),
+        expect(dead_code, reason = "peers come with a feature")
+    )]
     PeerShipped,
 }
 
@@ -102,7 +108,7 @@ impl LookupContender {
 }
 
 /// Runs the benchmark until its end or a signal.
-pub(super) async fn run(args: RouteArgs) -> Result<ExitCode, UserError> {
+pub(crate) async fn run(args: RouteArgs) -> Result<ExitCode, UserError> {
     let stop = shutdown_signal::on_signal()?;
     // Measures on its own thread, away from the runtime's other tasks.
     let measuring = tokio::task::spawn_blocking(move || measure(&args));
@@ -115,11 +121,11 @@ pub(super) async fn run(args: RouteArgs) -> Result<ExitCode, UserError> {
 fn measure(args: &RouteArgs) -> ExitCode {
     let keys = keys();
     let mut contenders = ours(args.slices);
-    #[cfg(feature = "bench")]
+    #[cfg(feature = "other-crates")]
     contenders.extend(other_crates::all(sample::TASKS));
-    #[cfg(not(feature = "bench"))]
+    #[cfg(not(feature = "other-crates"))]
     eprintln!(
-        "measuring only Mandoline; to include other crates, use: cargo run --release --features bench -- bench route"
+        "measuring only Mandoline; to include other crates, use: cargo run --release -p mandoline-lab --features other-crates -- route"
     );
     for _ in 0..args.batches {
         contenders.iter_mut().for_each(|contender| contender.run(&keys));
@@ -129,9 +135,9 @@ fn measure(args: &RouteArgs) -> ExitCode {
         of_kind.map(LookupContender::median).min_by(f64::total_cmp)
     };
     let mandoline = best(LookupContenderKind::Ours).expect("Mandoline takes part");
-    #[cfg(feature = "bench")]
+    #[cfg(feature = "other-crates")]
     let peers = (best(LookupContenderKind::PeerXxh3), best(LookupContenderKind::PeerShipped));
-    #[cfg(not(feature = "bench"))]
+    #[cfg(not(feature = "other-crates"))]
     let peers: (Option<f64>, Option<f64>) = (None, None);
     let (xxh3, shipped) = peers;
     let ratio = |peer: Option<f64>| peer.map(|peer| mandoline / peer);

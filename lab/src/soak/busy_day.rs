@@ -11,15 +11,16 @@ use mandoline_cli_support::ports;
 use mandoline_core::model::name::JobName;
 use mandoline_core::model::spec::{Consistency, JobSpec};
 use mandoline_core::model::user_error::UserError;
+use mandoline_dev::demo_task::{DemoTask, DemoTaskConfig};
 use mandoline_proto::pb;
+use mandoline_tests::cluster::address;
+use mandoline_tests::http::page;
 use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::bench::interruptible::failed;
-use crate::bench::processes::{address, page};
-use crate::bench::soak::servers::{Edge, Servers};
-use crate::demo_task::{DemoTask, DemoTaskConfig};
+use crate::interruptible::failed;
+use crate::soak::servers::{Edge, Servers};
 
 /// The tasks and callers of a run.
 pub(super) struct BusyDay {
@@ -263,7 +264,7 @@ fn start_task(client: &AssignerClient, job: &JobName, number: u64) -> Result<Dem
     let listener = ports::bind(SocketAddr::from(([127, 0, 0, 1], 0)), "a task", "--assigners")?;
     let name = format!("task-{number}").parse().expect("the name is valid");
     let config = DemoTaskConfig::new(name, job.clone(), listener, client.addresses.clone());
-    DemoTask::start(DemoTaskConfig { connector: client.connector.clone(), ..config })
+    DemoTask::start(config.with_connector(client.connector.clone()))
 }
 
 impl EventCounts {
@@ -295,4 +296,4 @@ const PURGES: u64 = 5;
 const WATCH_FOR: Duration = Duration::from_millis(20);
 /// No real request has this host (RFC 2606), so no purge matches a response of the user.
 const HOST: &str = "soak.invalid";
-const WHY: &str = "mandoline bench soak";
+const WHY: &str = "mandoline-lab soak";

@@ -1,4 +1,4 @@
-//! `mandoline bench soak`: does a process grow while tasks, callers and settings come and go?
+//! `mandoline-lab soak`: does a process grow while tasks, callers and settings come and go?
 //!
 //! Each task, caller, job and route has a new name. So a table that forgets nothing grows with each
 //! of them.
@@ -7,6 +7,7 @@ mod usage;
 mod servers;
 mod busy_day;
 
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -16,16 +17,16 @@ use mandoline_cli_support::shutdown_signal;
 use mandoline_config_values::units::HumanDuration;
 use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::UserError;
+use mandoline_dev::drive::run_stats::RunTotals;
+use mandoline_dev::drive::{Driver, DriverLoad, RunLimits};
 use serde_json::json;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
-use crate::bench::interruptible::{STOPPED, failed};
-use crate::bench::soak::busy_day::{BusyDay, EventCounts};
-use crate::bench::soak::servers::Servers;
-use crate::bench::soak::usage::{GROWTH_MAX_PERCENT, UsageLog};
-use crate::drive::run_stats::RunTotals;
-use crate::drive::{Driver, DriverLoad, RunLimits};
+use crate::interruptible::{STOPPED, failed};
+use crate::soak::busy_day::{BusyDay, EventCounts};
+use crate::soak::servers::Servers;
+use crate::soak::usage::{GROWTH_MAX_PERCENT, UsageLog};
 
 /// Runs a busy day in an hour, and checks that memory, files, threads and disk stop growing
 ///
@@ -44,8 +45,8 @@ use crate::drive::{Driver, DriverLoad, RunLimits};
 /// with `soak-`. With TLS, it starts no distributor.
 ///
 /// Examples:
-///   mandoline bench soak
-///   mandoline bench soak --for 8h --assigners a:7400 --token-file token --tls-ca ca.pem --json
+///   mandoline-lab soak
+///   mandoline-lab soak --for 8h --assigners a:7400 --token-file token --tls-ca ca.pem --json
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct SoakArgs {
@@ -64,14 +65,14 @@ pub(crate) struct SoakArgs {
 }
 
 /// Runs the benchmark until its end or a signal.
-pub(crate) async fn run(args: SoakArgs) -> Result<ExitCode, UserError> {
+pub(crate) async fn run(args: SoakArgs, program: &Path) -> Result<ExitCode, UserError> {
     let length = args.length.0;
     if !LENGTHS.contains(&length) {
         let error = UserError::new(format!("--for {} is out of range", args.length));
         return Err(error.try_this("choose from 10s to 168h"));
     }
     let stop = shutdown_signal::on_signal()?;
-    let servers = Servers::connect(&args.assigners, &args.access).await?;
+    let servers = Servers::connect(program, &args.assigners, &args.access).await?;
     let mut day = BusyDay::new(&servers).await?;
     let measurement = stop.run_until_cancelled(Box::pin(measure(length, &servers, &mut day)));
     let measurement = measurement.await;

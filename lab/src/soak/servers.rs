@@ -4,6 +4,7 @@
 use std::fs::Permissions;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -15,10 +16,13 @@ use mandoline_control_port::process_metrics::with_process_metrics;
 use mandoline_core::model::name::JobName;
 use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::UserError;
+use mandoline_tests::cluster::{Cluster, START_WITHIN};
+use mandoline_tests::http::page;
+use mandoline_tests::ports::free_port;
+use mandoline_tests::process::Process;
 
-use crate::bench::interruptible::failed;
-use crate::bench::metrics_page::MetricsPage;
-use crate::bench::processes::{Cluster, Process, START_WITHIN, free_port, page};
+use crate::interruptible::failed;
+use crate::metrics_page::MetricsPage;
 
 /// The assigners.
 pub(super) struct Servers {
@@ -27,6 +31,7 @@ pub(super) struct Servers {
     pub(super) own: Option<Cluster>,
     /// The address of each member.
     members: Vec<String>,
+    program: PathBuf,
     access: AccessArgs,
     dir: tempfile::TempDir,
 }
@@ -48,6 +53,7 @@ pub(super) struct EdgeProcess {
 impl Servers {
     /// Asks the assigners for their members. Without addresses, it starts a cluster first.
     pub(super) async fn connect(
+        program: &Path,
         assigners: &[Address],
         access: &AccessArgs,
     ) -> Result<Self, UserError> {
@@ -55,8 +61,7 @@ impl Servers {
             std::env::var_os("MANDOLINE_TOKEN").is_some() && access.token_file.is_none();
         let (own, access, connector) = match assigners {
             [] => {
-                let program = std::env::current_exe().map_err(|error| failed(error.into()))?;
-                let cluster = Cluster::start(&program, 3).await.map_err(failed)?;
+                let cluster = Cluster::start(program, 3).await.map_err(failed)?;
                 (Some(cluster), AccessArgs::default(), <_>::default())
             }
             _ if has_only_variable => {
@@ -79,7 +84,7 @@ impl Servers {
         // The proxy keeps all documents of the cluster there.
         let dir = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
         let dir = dir.map_err(|error| failed(error.into()))?;
-        Ok(Self { client, own, members, access, dir })
+        Ok(Self { client, own, members, program: program.to_owned(), access, dir })
     }
 
     /// Starts a distributor and a proxy for a job. The proxy includes the document with the job's
@@ -111,14 +116,14 @@ impl Servers {
 
     /// Starts a process with the user's access to the cluster, and waits until it listens.
     async fn start(&self, args: &[&str], address: SocketAddr) -> anyhow::Result<EdgeProcess> {
-        let mut command = Command::new(std::env::current_exe()?);
+        let mut command = Command::new(&self.program);
         command.args(args);
         let AccessArgs { tls_cert, tls_key, tls_ca, token_file, .. } = &self.access;
         let files = [("--tls-cert", tls_cert), ("--tls-key", tls_key), ("--tls-ca", tls_ca)];
         for (flag, file) in files.into_iter().chain([("--token-file", token_file)]) {
             command.args(file.iter().flat_map(|file| [flag.as_ref(), file.as_os_str()]));
         }
-        let mut process = Process::spawn(command, args[0], self.dir.path())?;
+        let mut process = Process::spawn_logged(command, args[0], self.dir.path())?;
         if !process.wait_listening(address, START_WITHIN).await {
             bail!("the {} did not start:\n{}", args[0], process.log_tail());
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use mandoline_cli_support::text_table::TextTable;
 use serde::Serialize;
 
-use crate::bench::metrics_page::MetricsPage;
+use crate::metrics_page::MetricsPage;
 
 /// The samples of a run.
 #[derive(Debug, Default)]
@@ -46,7 +46,7 @@ pub(super) struct Trend {
 }
 
 impl UsageLog {
-    /// Adds the figures of a page. Older programs lack them.
+    /// Adds the figures of a page. A silent process's page has none.
     pub(super) fn add(&mut self, at: Duration, process: &str, page: &MetricsPage) {
         let record = self.processes.entry(process.to_owned()).or_default();
         record.pages += 1;

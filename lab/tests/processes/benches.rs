@@ -5,18 +5,33 @@
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::Output;
 
-use mandoline_tests::command::{assert_fails, json, run, text};
+use mandoline_tests::command::{assert_success, command_of, run, text};
 use mandoline_tests::nodes::spawn_node;
 use mandoline_tests::paths::{path_in, program, tls_file, write_file};
 use mandoline_tests::ports::{free_address, free_addresses};
 use mandoline_tests::wait::until;
 use serde_json::Value;
 
+/// Runs the lab. It finds the binary under test beside itself.
+fn lab(args: &[&str]) -> Output {
+    command_of(Path::new(env!("CARGO_BIN_EXE_mandoline-lab")), args).output().unwrap()
+}
+
+/// Asserts that the lab ends with an error that contains this text.
+#[track_caller]
+fn assert_fails(args: &[&str], expected: &str) {
+    let output = lab(args);
+    let stderr = text(&output.stderr);
+    assert!(output.status.code() == Some(2) && stderr.contains(expected), "{args:?}: {stderr}");
+}
+
 /// Runs a bench, and returns its results. The exit code 1 can mean that a figure misses its goal.
 fn bench(flags: &str) -> Value {
-    let line = format!("bench {flags} --json");
-    let output = run(&line.split(' ').collect::<Vec<_>>());
+    let line = format!("{flags} --json");
+    let output = lab(&line.split(' ').collect::<Vec<_>>());
     eprintln!("{}", text(&output.stderr));
     assert!(matches!(output.status.code(), Some(0 | 1)), "{line}: {}", output.status);
     serde_json::from_str(text(&output.stdout).lines().last().expect("there are results")).unwrap()
@@ -72,22 +87,6 @@ fn route_gives_figures() {
 }
 
 #[test]
-fn same_finds_one_owner_by_proxy_stub_and_application() {
-    check("same --keys 20000 --calls 200", &["/differ_total"], &["/slices", "/tasks"]);
-}
-
-/// The bench fails if a body is incomplete, or if a request outlives one of its sides.
-#[test]
-fn backhaul_forwards_a_large_body_in_little_memory() {
-    let found = bench("backhaul --mib 64");
-    assert!(found["more_kib_max"].as_u64().unwrap() <= 4 << 10, "{found}");
-    for way in ["http1_request", "http1_response", "http2_request", "http2_response"] {
-        assert!(found["owner_hears_ms"][way].is_f64(), "{way}: {found}");
-        assert!(found["client_hears_ms"][way].is_f64(), "{way}: {found}");
-    }
-}
-
-#[test]
 #[ignore = "needs HAProxy, wrk and h2load"]
 fn proxy_fails_no_request() {
     let flags = "proxy --quick --only browser,haproxy-browser,tls";
@@ -109,8 +108,8 @@ exec '{}' "$@"
     let broken = write_file(folder.path(), "broken", &script);
     fs::set_permissions(&broken, Permissions::from_mode(0o755)).unwrap();
 
-    let args = ["bench", "proxy", "--quick", "--only", "grpc", "--program", &broken];
-    assert_fails(&args, 2, "grpc does not answer");
+    let args = ["proxy", "--quick", "--only", "grpc", "--program", &broken];
+    assert_fails(&args, "grpc does not answer");
 }
 
 #[test]
@@ -121,17 +120,6 @@ fn caches_have_hits_behind_each_balancer() {
     assert_eq!(trials.len(), 12, "{found}");
     for trial in trials {
         assert!(trial["hit_percent"].as_f64() > Some(0.0), "{trial}");
-    }
-}
-
-#[test]
-fn flood_leaves_memory_bounded_and_other_clients_served() {
-    let positive = ["/asked", "/floods/h1_bad_heads/ended"];
-    let found = check("flood --rounds 1 --window-ms 150", &["/failed"], &positive);
-    let floods = found["floods"].as_object().unwrap();
-    assert!(floods.len() >= 19, "{found}");
-    for (name, effect) in floods {
-        assert!(effect["more_kib"].as_u64().unwrap() <= 64 << 10, "{name}: {found}");
     }
 }
 
@@ -186,7 +174,9 @@ fn soak_measures_each_process_of_a_cluster_with_tls_and_cleans_up() {
         serde_json::from_slice::<Value>(&status.stdout).ok()?["leader"].as_u64()
     });
 
-    let found = json(&[&["bench", "soak", "--for", "10s", "--json"], &to_cluster[..]].concat());
+    let output = lab(&[&["soak", "--for", "10s", "--json"], &to_cluster[..]].concat());
+    assert_success(&output);
+    let found: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert!(found["no_verdict"].is_string(), "{found}");
     let measured = |process: &str, resource: &str| {
         let is_it = |it: &&Value| it["process"] == process && it["resource"] == resource;
@@ -213,8 +203,27 @@ fn soak_measures_each_process_of_a_cluster_with_tls_and_cleans_up() {
 fn soak_refuses_a_run_that_cannot_work() {
     let nobody = free_address().to_string();
     for (length, expected) in [("1s", "choose from 10s"), ("10s", "no assigner could")] {
-        let output = run(&["bench", "soak", "--for", length, "--assigners", &nobody]);
-        assert_eq!(output.status.code(), Some(2));
-        assert!(text(&output.stderr).contains(expected), "{}", text(&output.stderr));
+        assert_fails(&["soak", "--for", length, "--assigners", &nobody], expected);
+    }
+}
+
+#[test]
+fn benches_refuse_sizes_that_make_no_sense() {
+    for (words, why) in [
+        ("handoff --moves 0", "0 is not in 1..=10000"),
+        ("handoff --state-kib 65537", "65537 is not in 0..=65536"),
+        ("crash --kills 0", "0 is not in 1..=1000"),
+        ("rolling --tasks 1", "1 is not in 2..=50"),
+        ("rolling --keys 99", "99 is not in 100..=1000000"),
+        ("rolling --rate many", "invalid value 'many'"),
+    ] {
+        assert_fails(&words.split(' ').collect::<Vec<_>>(), why);
+    }
+}
+
+#[test]
+fn a_missing_binary_is_named_with_the_next_step() {
+    for expected in ["there is no file /nowhere/mandoline", "name one with --program"] {
+        assert_fails(&["crash", "--program", "/nowhere/mandoline"], expected);
     }
 }

@@ -1,4 +1,5 @@
-//! `bench fleet --only sizes`. Its tasks do not follow a new leader, so an election ends the run.
+//! `mandoline-lab fleet --only sizes`. Its tasks do not follow a new leader, so an election
+//! ends the run.
 
 use crate::benches::check;
 

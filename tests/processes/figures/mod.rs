@@ -3,6 +3,5 @@
 
 #[cfg(target_os = "linux")]
 mod at_rest;
-mod fleet_sizes;
 mod rehearsal;
 mod simulator_matches_dev;

@@ -1,7 +1,4 @@
 //! The floods: their data and their amount. All of it is cheap to send, and work to receive.
-//!
-//! A flood has a fixed pace and ends with the measurement. So the figures show the proxy's cost,
-//! and not how fast this process can send.
 
 /// One kind of flood.
 #[derive(Clone, Copy, Debug)]
@@ -267,12 +264,5 @@ mod tests {
         assert_eq!(field(b"a", b"bc"), [0, 1, b'a', 2, b'b', b'c']);
         assert_eq!(length(1_337), [127, 186, 9]);
         assert_eq!(stream(2, 20, 3), 87);
-    }
-
-    #[test]
-    fn each_flood_has_a_name_of_its_own() {
-        for kind in KINDS {
-            assert_eq!(KINDS.iter().filter(|other| other.name == kind.name).count(), 1);
-        }
     }
 }

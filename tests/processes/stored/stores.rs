@@ -71,7 +71,7 @@ impl<'a> StoredJob<'a> {
         for (key, then) in states {
             let path = format!("/{job}/{}", utf8_percent_encode(&key, NON_ALPHANUMERIC));
             until("the key to be served", || {
-                assert!(agent.ended().is_none(), "{}", agent.log_tail());
+                assert!(agent.exit_status().is_none(), "{}", agent.log_tail());
                 ask(server.address, "GET", &path, "").filter(|it| it.status == 200)
             });
             assert_eq!(summary(&server.memory.lock().unwrap()[&key].state), then, "{key}");

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use mandoline_dev::bench::processes::Process as Agent;
 use mandoline_tests::command::command_of;
 use mandoline_tests::http::{ask, until_ready};
 use mandoline_tests::paths::{program, released_program, tls_file};
@@ -21,7 +20,7 @@ async fn start_gate(
     name: &str,
     program: &Path,
     tls: &str,
-) -> (Agent, Server) {
+) -> (Process, Server) {
     let admin = free_address();
     let shared = cluster.options.join(" ");
     let options = AgentOptions {

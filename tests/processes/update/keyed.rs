@@ -3,11 +3,12 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use mandoline_dev::bench::processes::{Cluster, Process, ProxyOptions, ProxyProcess};
+use mandoline_tests::cluster::{Cluster, ProxyOptions, ProxyProcess};
 use mandoline_tests::command::command_of;
 use mandoline_tests::http::ask;
 use mandoline_tests::paths::{program, released_program};
 use mandoline_tests::ports::free_address;
+use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 
 use super::writer::Writer;
@@ -36,7 +37,7 @@ impl Service {
         let mut command = command_of(&binary.with_file_name("examples").join(self.example), &[]);
         command.env("MANDOLINE_ASSIGNERS", assigners(cluster)).env("MANDOLINE_STORE", &self.store);
         command.env("MANDOLINE_LISTEN", address.to_string()).env("MANDOLINE_NAME", name);
-        let task = Process::spawn(command, name, cluster.dir()).unwrap();
+        let task = Process::spawn_logged(command, name, cluster.dir()).unwrap();
         until("the task to respond", || {
             ask(address, "GET", self.probe, "").filter(|response| response.status == 200)
         });

@@ -10,9 +10,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use mandoline_core::model::spec::{Consistency, JobSpec};
-use mandoline_dev::bench::processes::{Cluster, Process};
+use mandoline_tests::cluster::Cluster;
 use mandoline_tests::command::{assert_success, command_of};
 use mandoline_tests::paths::{path_in, released_program};
+use mandoline_tests::process::Process;
 use mandoline_tests::wait::TEST_TIMEOUT;
 
 /// Starts three released assigners with an exclusive job.

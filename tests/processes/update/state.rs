@@ -4,11 +4,12 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use mandoline_dev::bench::processes::{Cluster, Process, ProxyOptions, ProxyProcess};
+use mandoline_tests::cluster::{Cluster, ProxyOptions, ProxyProcess};
 use mandoline_tests::command::command_of;
 use mandoline_tests::http::{ask, until_ready};
 use mandoline_tests::paths::{program, released_program};
 use mandoline_tests::ports::free_address;
+use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 
 use super::writer::Writer;
@@ -59,7 +60,7 @@ impl Gate {
     async fn reload(&mut self, cluster: &Cluster, program: &Path) {
         self.make_a_key_busy();
         let command = command_of(program, &["reload", &self.server.address.to_string()]);
-        let mut reload = Process::spawn(command, "reload", cluster.dir()).unwrap();
+        let mut reload = Process::spawn_logged(command, "reload", cluster.dir()).unwrap();
         let old_memory = Arc::clone(&self.server.memory);
         self.server.start_next(&mut self.agent).await;
         let ended = reload.wait_ended(TEST_TIMEOUT).await.unwrap();

@@ -24,10 +24,11 @@ use crate::demo::server::{COST, TASK};
 
 /// A response.
 #[derive(Clone, Debug)]
-pub(crate) struct DriverReply {
-    pub(crate) status: StatusCode,
+pub struct DriverReply {
+    /// The status code.
+    pub status: StatusCode,
     /// The task that answered, if the reply names it.
-    pub(crate) task: Option<Box<str>>,
+    pub task: Option<Box<str>>,
     // The beginning of an error's body.
     excerpt: String,
 }
@@ -40,7 +41,7 @@ impl fmt::Display for DriverReply {
 
 /// A client for one address.
 #[derive(Debug)]
-pub(crate) struct DriverClient {
+pub struct DriverClient {
     target: SocketAddr,
     host: HeaderValue,
     // At most as many as were in use at once.
@@ -51,7 +52,8 @@ pub(crate) struct DriverClient {
 }
 
 impl DriverClient {
-    pub(crate) fn new(target: SocketAddr) -> Self {
+    /// Creates a client, which connects when it is needed.
+    pub fn new(target: SocketAddr) -> Self {
         let host = HeaderValue::try_from(target.to_string()).expect("an address is visible ASCII");
         let idle = Mutex::default();
         let dials = Semaphore::new(DIALS_MAX);
@@ -61,7 +63,7 @@ impl DriverClient {
     }
 
     /// Sends a request and reads the whole response. The error text says why there is none.
-    pub(crate) async fn send(
+    pub async fn send(
         &self,
         method: Method,
         path: &str,
@@ -150,7 +152,7 @@ impl DriverClient {
     }
 
     /// Closes every connection.
-    pub(crate) async fn close(&self) {
+    pub async fn close(&self) {
         self.stop.cancel();
         self.lock().clear();
         self.connections.close();

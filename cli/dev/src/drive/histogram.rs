@@ -11,7 +11,7 @@ const BUCKETS: usize = ((DOUBLINGS - SUB_BITS + 1) << SUB_BITS) as usize;
 
 /// Counts of latencies.
 #[derive(Clone, Debug)]
-pub(crate) struct Histogram {
+pub struct Histogram {
     counts: Box<[u64]>,
     total: u64,
     max: Duration,
@@ -32,7 +32,7 @@ impl Histogram {
     }
 
     /// Returns a quantile, rounded up to the end of its bucket, or zero without latencies.
-    pub(crate) fn quantile(&self, share: f64) -> Duration {
+    pub fn quantile(&self, share: f64) -> Duration {
         let rank = ((share * self.total as f64).ceil() as u64).clamp(1, self.total.max(1));
         let mut seen = 0;
         let bucket = self.counts.iter().position(|count| {
@@ -43,12 +43,12 @@ impl Histogram {
     }
 
     /// Returns the number of latencies above a limit, with all in the limit's own bucket.
-    pub(crate) fn count_above(&self, limit: Duration) -> u64 {
+    pub fn count_above(&self, limit: Duration) -> u64 {
         self.counts[bucket_of(limit.as_micros() as u64)..].iter().sum()
     }
 
     /// Returns the longest latency.
-    pub(crate) const fn max(&self) -> Duration {
+    pub const fn max(&self) -> Duration {
         self.max
     }
 }

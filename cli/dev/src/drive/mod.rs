@@ -10,9 +10,9 @@
 //! (404), the driver fills the cache by `PUT /kv/KEY` with a value of the request's size. A fill
 //! has no cost, so a run's load is exactly that of the recording.
 
-pub(crate) mod histogram;
-pub(crate) mod client;
-pub(crate) mod run_stats;
+pub mod histogram;
+pub mod client;
+pub mod run_stats;
 mod feed;
 
 use std::fmt;
@@ -42,7 +42,7 @@ use crate::drive::run_stats::{DriverOutcome, RunStats, RunTotals, RunWindow};
 
 /// A load and its pace.
 #[derive(Clone, Debug)]
-pub(crate) enum DriverLoad {
+pub enum DriverLoad {
     /// The requests of a trace or an access log. Sent once, or repeated if the run has a length.
     /// Then the next pass begins one mean gap after the last request.
     Recorded {
@@ -68,7 +68,7 @@ pub(crate) enum DriverLoad {
 
 /// The pace of a recording.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum ReplayPace {
+pub enum ReplayPace {
     /// The recorded times, sped up by a factor. Times in whole seconds or minutes are spread
     /// evenly.
     Speed(Speed),
@@ -79,7 +79,7 @@ pub(crate) enum ReplayPace {
 /// A number that is not a valid pace.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not a {what}: use a number above 0 and up to {PACE_MAX:e}")]
-pub(crate) struct PaceError {
+pub struct PaceError {
     what: &'static str,
     text: String,
 }
@@ -91,7 +91,7 @@ macro_rules! pace {
     ($(#[$doc:meta])* $type:ident, $what:literal) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, PartialEq)]
-        pub(crate) struct $type(f64);
+        pub struct $type(f64);
 
         impl FromStr for $type {
             type Err = PaceError;
@@ -121,15 +121,15 @@ pace! {
 
 /// Limits of a run.
 #[derive(Clone, Debug)]
-pub(crate) struct RunLimits {
+pub struct RunLimits {
     /// The run ends after this time.
-    pub(crate) length: Option<Duration>,
+    pub length: Option<Duration>,
     /// Requests at the same time. Each has its own keep-alive connection.
-    pub(crate) in_flight: usize,
+    pub in_flight: usize,
     /// Timeout of a request.
-    pub(crate) timeout: Duration,
+    pub timeout: Duration,
     /// The largest value that a fill writes.
-    pub(crate) value_max_bytes: usize,
+    pub value_max_bytes: usize,
 }
 
 impl Default for RunLimits {
@@ -148,7 +148,7 @@ impl Default for RunLimits {
 
 /// A running load. Dropping it stops it.
 #[derive(Debug)]
-pub(crate) struct Driver {
+pub struct Driver {
     stats: Arc<RunStats>,
     run: Option<JoinHandle<Option<InputError>>>,
     error: Option<InputError>,
@@ -158,7 +158,7 @@ pub(crate) struct Driver {
 impl Driver {
     /// Opens the load and starts sending it to `target`. Ends with the load, at `limits.length`, or
     /// when `stop` is cancelled.
-    pub(crate) async fn start(
+    pub async fn start(
         target: SocketAddr,
         load: DriverLoad,
         limits: RunLimits,
@@ -186,18 +186,18 @@ impl Driver {
     }
 
     /// Returns the totals so far.
-    pub(crate) fn totals(&self) -> RunTotals {
+    pub fn totals(&self) -> RunTotals {
         self.stats.totals()
     }
 
     /// Returns the load since the last call, by task and by key.
-    pub(crate) fn take_window(&self) -> RunWindow {
+    pub fn take_window(&self) -> RunWindow {
         self.stats.take_window()
     }
 
     /// Waits for the end and returns the totals, with an error if the recording could not be read
     /// to its end. Can be cancelled and called again.
-    pub(crate) async fn finished(&mut self) -> (RunTotals, Option<&InputError>) {
+    pub async fn finished(&mut self) -> (RunTotals, Option<&InputError>) {
         if let Some(run) = &mut self.run {
             self.error = run.await.expect("the run does not panic, and nobody aborts it");
             self.run = None;

@@ -18,42 +18,42 @@ use crate::drive::histogram::Histogram;
 
 /// The totals of a run.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RunTotals {
+pub struct RunTotals {
     /// The run's duration so far, or in all.
-    pub(crate) elapsed: Duration,
+    pub elapsed: Duration,
     /// Requests that were answered or failed, with fills.
-    pub(crate) requests: u64,
+    pub requests: u64,
     /// Requests without a response, or with a status from 500 on.
-    pub(crate) failed: u64,
+    pub failed: u64,
     /// Reads that found a value.
-    pub(crate) hits: u64,
+    pub hits: u64,
     /// Reads that found none.
-    pub(crate) misses: u64,
+    pub misses: u64,
     /// Values written after a miss.
-    pub(crate) fills: u64,
+    pub fills: u64,
     /// Requests with another status below 500, such as 421 or 429.
-    pub(crate) refused: u64,
+    pub refused: u64,
     /// Requests given up when the run was stopped.
-    pub(crate) abandoned: u64,
+    pub abandoned: u64,
     /// Requests without a response so far.
-    pub(crate) in_flight: u64,
+    pub in_flight: u64,
     /// Requests sent at least `LATE` after they were due. Either the driver or the machine was too
     /// slow, or too many requests were running.
-    pub(crate) late: u64,
+    pub late: u64,
     /// The longest delay.
-    pub(crate) late_max: Duration,
+    pub late_max: Duration,
     /// The cost of all answered requests.
-    pub(crate) cost: u64,
+    pub cost: u64,
     /// Totals by task, for responses that name their task.
-    pub(crate) by_task: BTreeMap<Box<str>, TaskTotals>,
+    pub by_task: BTreeMap<Box<str>, TaskTotals>,
     /// Time from sending a request to the end of its response.
-    pub(crate) latency: Histogram,
+    pub latency: Histogram,
     /// Texts of the first failures.
-    pub(crate) errors: Vec<String>,
+    pub errors: Vec<String>,
     /// Number of passes over the recording.
-    pub(crate) passes: u64,
+    pub passes: u64,
     /// Lines of an access log that were skipped.
-    pub(crate) skipped: SkippedLines,
+    pub skipped: SkippedLines,
 }
 
 /// A few lines for the user.
@@ -98,18 +98,18 @@ impl fmt::Display for RunTotals {
 
 /// Totals of one task.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct TaskTotals {
+pub struct TaskTotals {
     /// Answered requests.
-    pub(crate) requests: u64,
+    pub requests: u64,
     /// Their cost.
-    pub(crate) cost: u64,
+    pub cost: u64,
 }
 
 /// The load in a window of time.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RunWindow {
+pub struct RunWindow {
     /// Cost by task.
-    pub(crate) by_task: BTreeMap<Box<str>, u64>,
+    pub by_task: BTreeMap<Box<str>, u64>,
     // Cost by key, for the first `WINDOW_KEYS` keys.
     by_key: HashMap<SliceKey, u64>,
     other_keys: u64,
