@@ -299,7 +299,7 @@ const TASK_LOAD_MILLI: f64 = 1e7;
 const TICKS_APART: Duration = Duration::from_millis(10);
 /// A round trip to the nearest other region, and a sync.
 const COMMIT: Duration = Duration::from_millis(30);
-// CPU time for each slice of the job, from `cargo bench -p mandoline-dev --bench plan`: to
+// CPU time for each slice of the job, from `cargo bench -p mandoline-lab --bench plan`: to
 // apply a command, for the leader to take note of it, and for a plan.
 const APPLY_EACH: Duration = Duration::from_nanos(35);
 const NOTICE_EACH: Duration = Duration::from_nanos(45);

@@ -38,5 +38,5 @@ OTHERS = [
     *(Other(HOSTS, words, "tests/systemd/services") for words in ["dpkg --install", "dpkg --purge"]),
     Other(HOSTS, "load_balancer:", "cli/tests/cli/setup_services.rs"),
     # This is a measurement with 1,500 tasks, which the reader runs to size a machine.
-    Other("docs/installation.md", "bench fleet", None),
+    Other("docs/installation.md", "mandoline-lab", None),
 ]
