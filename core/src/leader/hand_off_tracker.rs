@@ -398,7 +398,8 @@ fn finishing_deadline(old: &BTreeMap<HandOffId, TrackedHandOff>, piece: HandOffI
 }
 
 /// Returns how long hand-offs wait for each other at most. Each generation costs every task and
-/// caller some work, so a larger job waits longer. The times are from `bench moving`.
+/// caller some work, so a larger job waits longer. The times come from measurements with
+/// slices that move all the time.
 fn batch_delay(phase: HandOffPhase, tasks: usize) -> Duration {
     let (delay_per_task, max_delay) = match phase {
         // The owner still serves the slice, so no request notices the delay.

@@ -7,9 +7,10 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use mandoline_core::model::spec::{Consistency, JobSpec};
-use mandoline_dev::bench::processes::{Cluster, ClusterAccess, Process, ProxyOptions};
+use mandoline_tests::cluster::{Cluster, ClusterAccess, ProxyOptions};
 use mandoline_tests::command::{assert_success, text};
 use mandoline_tests::paths::{path_in, program, released_program, repository_path};
+use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use serde_json::Value;
 use tokio::time::Instant;
