@@ -5,7 +5,6 @@ package mandoline
 
 import (
 	"cmp"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
@@ -14,7 +13,7 @@ import (
 	"strings"
 	"sync"
 	"time"
-	"unicode/utf16"
+	"unicode/utf8"
 )
 
 // The limits of the program `mandoline`, which reads the same files.
@@ -87,7 +86,7 @@ func (f *tokenFile) readAgain() {
 	f.content, f.token = content, cmp.Or(token, f.token)
 }
 
-// readTokenFile drops the byte order mark. Of a wrong file it reads only the beginning.
+// readTokenFile drops the byte order mark of UTF-8. Of a wrong file it reads only the beginning.
 func readTokenFile(path string) (string, error) {
 	file, err := os.Open(path)
 	if err != nil {
@@ -98,27 +97,16 @@ func readTokenFile(path string) (string, error) {
 	if len(content) > tokenFileBytesMax {
 		return "", fmt.Errorf("%s has more than %d bytes, so it is no file with a token", path, tokenFileBytesMax)
 	}
-	return strings.TrimPrefix(decodeText(content), "\ufeff"), err
-}
-
-// decodeText reads UTF-8, or UTF-16 with a byte order mark, as PowerShell writes it.
-func decodeText(content []byte) string {
-	for _, order := range []binary.ByteOrder{binary.LittleEndian, binary.BigEndian} {
-		if len(content) > 0 && len(content)%2 == 0 && order.Uint16(content) == 0xfeff {
-			units := make([]uint16, len(content)/2)
-			for i := range units {
-				units[i] = order.Uint16(content[2*i:])
-			}
-			return string(utf16.Decode(units))
-		}
-	}
-	return string(content)
+	return strings.TrimPrefix(string(content), "\ufeff"), err
 }
 
 // firstToken checks all lines. Its errors never contain a token.
 func firstToken(content string) (string, error) {
+	if !utf8.ValidString(content) || strings.Contains(content, "\x00") {
+		return "", errors.New("it is not text in UTF-8: save it as UTF-8, not as UTF-16")
+	}
 	var tokens []string
-	for line := range strings.Lines(content) {
+	for line := range strings.FieldsFuncSeq(content, func(r rune) bool { return r == '\r' || r == '\n' }) {
 		if token := strings.TrimSpace(line); token != "" {
 			tokens = append(tokens, token)
 		}

@@ -31,8 +31,7 @@ func TestTheTokenChangesWithItsFile(t *testing.T) {
 			{"0123", newToken},
 			{"", newToken},
 			{oldToken, oldToken},
-			{"\xff\xfe" + strings.Join(strings.Split(newToken, ""), "\x00") + "\x00", newToken},
-			{"\xfe\xff\x00" + strings.Join(strings.Split(oldToken, ""), "\x00"), oldToken},
+			{newToken + "\r" + oldToken + "\r", newToken},
 		} {
 			if writeToken(t, path, step.content); step.content == missing {
 				os.Remove(path)
@@ -63,6 +62,8 @@ func TestATokenThatCannotWorkIsRefusedAtTheStart(t *testing.T) {
 		"\n":                             "0 tokens",
 		strings.Repeat(oldToken+"\n", 3): "3 tokens",
 		oldToken + "\nshort":             "only 5 characters",
+		"\xff\xfe0\x001\x00":             "save it as UTF-8",
+		"0\x001\x00":                     "save it as UTF-8",
 		oldToken + " é":                  "visible ASCII",
 		strings.Repeat(oldToken, 65):     "more than 1024 characters",
 		strings.Repeat(oldToken, 5000):   "more than 65536 bytes",

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use http::request::Parts;
 use mandoline::gateways::Gateways;
-use mandoline_distributor::lock::lock;
+use mandoline_plumbing::lock::lock;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tracing::info;

@@ -16,7 +16,7 @@ use mandoline::Clerk;
 use mandoline::http::key::KeyFrom;
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::name::JobName;
-use mandoline_distributor::log_throttle::LogThrottle;
+use mandoline_plumbing::log_throttle::LogThrottle;
 use mandoline_upstream::llm::job::LlmJob;
 use mandoline_upstream::transport::UpstreamTransport;
 use rand::SeedableRng;

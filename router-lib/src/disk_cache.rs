@@ -2,17 +2,15 @@
 //! assigner answers.
 //!
 //! Each file has a magic number, a version, a length, a checksum (XXH3-64) and an encoded message
-//! (`CacheContent`). It is written under a temporary name, synced, and renamed. A reader therefore
-//! finds the old file or the new one, never a part.
+//! (`CacheContent`). It is replaced as a whole, so a reader finds the old file or the new one.
 //!
 //! An outdated assignment costs a caller one redirect. The file is only a hint, so a problem with
 //! it is never an error of the application.
 
-use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Buf;
@@ -21,6 +19,7 @@ use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::name::JobName;
 use mandoline_core::model::user_error::chain;
 use mandoline_core::proxies::documents::Documents;
+use mandoline_plumbing::atomic_file::{self, Readers};
 use mandoline_proto::error::{WireError, decode};
 use mandoline_proto::pb;
 use mandoline_proto::update::FULL_MAX_BYTES;
@@ -135,7 +134,7 @@ pub(crate) fn load_at_start<T: CacheContent>(
 
 /// Writes a cache file, whole or not at all.
 pub(crate) fn save<T: CacheContent>(path: &Path, content: &T) -> io::Result<()> {
-    write(path, &encode_file(content))
+    atomic_file::replace(path, &encode_file(content), Readers::ByUmask)
 }
 
 /// Saves each new content, with a pause after each write, and once more at the end.
@@ -194,34 +193,6 @@ fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
     Ok(Some(bytes))
 }
 
-fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let temporary = temporary_path(path);
-    let written = write_synced(&temporary, bytes).and_then(|()| fs::rename(&temporary, path));
-    if let Err(error) = written {
-        // The first error matters more than a failed clean-up.
-        drop(fs::remove_file(&temporary));
-        return Err(error);
-    }
-    // The new name is durable once the folder is synced.
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    File::open(folder.unwrap_or_else(|| Path::new(".")))?.sync_all()
-}
-
-fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = File::create(path)?;
-    file.write_all(bytes)?;
-    file.sync_all()
-}
-
-/// Returns a name in the same folder. No other clerk uses it, in this process or another.
-fn temporary_path(path: &Path) -> PathBuf {
-    static COUNT: AtomicU64 = AtomicU64::new(0);
-    let count = COUNT.fetch_add(1, Ordering::Relaxed);
-    let mut name = path.as_os_str().to_owned();
-    name.push(format!(".{}-{count}.tmp", std::process::id()));
-    name.into()
-}
-
 fn encode_file<T: CacheContent>(content: &T) -> Vec<u8> {
     let content = T::Message::from(content).encode_to_vec();
     let mut bytes = Vec::with_capacity(HEAD_BYTES + content.len());
@@ -268,6 +239,8 @@ fn checksum(content: &[u8]) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use mandoline_core::model::generation::Generation;
 

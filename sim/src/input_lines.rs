@@ -1,8 +1,8 @@
 //! The lines of a recorded load, with numbers and a length limit, without blank lines and `#`
 //! comments.
 //!
-//! The load is a file, a pipe or standard input; plain, gzip or zstd; UTF-8 or UTF-16. It is read
-//! once, from start to end.
+//! The load is a file, a pipe or standard input; plain, gzip or zstd; UTF-8, or UTF-16 with a byte
+//! order mark. It is read once, from start to end.
 
 use std::collections::VecDeque;
 use std::error::Error;
@@ -65,6 +65,11 @@ pub enum InputProblem {
     /// The lines end as on old Macs.
     #[error("the lines end in CR alone: convert them, such as with `tr '\\r' '\\n'`")]
     CarriageReturns,
+    /// The file has zero bytes in its text.
+    #[error(
+        "this is not a text file, or it is in UTF-16 without a byte order mark: give a trace or an access log in UTF-8"
+    )]
+    Binary,
     /// The file is one JSON array.
     #[error("the file is a JSON array: give one object a line, such as with `jq -c '.[]'`")]
     JsonArray,
@@ -163,6 +168,8 @@ pub(crate) struct InputLines {
     // Lines that were read ahead and put back, in order.
     ahead: VecDeque<InputLine>,
     is_json_array: bool,
+    /// True if the first line has zero bytes, as a binary file and UTF-16 have.
+    is_binary: bool,
 }
 
 impl InputLines {
@@ -183,19 +190,12 @@ impl InputLines {
             return Err(error(InputProblem::Packed { kind, unpack }, None));
         }
         let (text, compression) = if is_zstd(&head) {
-            (ZstdDecoder::with_buffer(file).and_then(text), Some("zstd"))
+            (text(ZstdDecoder::with_buffer(file).map_err(opened)?), Some("zstd"))
         } else if head.starts_with(&GZIP) {
             (text(MultiGzDecoder::new(file)), Some("gzip"))
         } else {
             (text(file), None)
         };
-        let text = text.map_err(|source| match compression {
-            // No line has been read yet.
-            Some(kind) => {
-                InputError { line: Some(0), ..error(InputProblem::Damaged(kind), Some(source)) }
-            }
-            None => opened(source),
-        })?;
         let path = path.to_owned();
         let ahead = VecDeque::new();
         Ok(Self {
@@ -206,6 +206,7 @@ impl InputLines {
             line_max_bytes: LINE_MAX_BYTES,
             ahead,
             is_json_array: false,
+            is_binary: false,
         })
     }
 
@@ -214,13 +215,17 @@ impl InputLines {
         Self { line_max_bytes, ..self }
     }
 
-    /// Returns an error about the file, or about a line of it. If the file is a JSON array, the
-    /// error names that in place of the malformed line.
+    /// Returns an error about the file, or about a line of it. If the file is a JSON array or no
+    /// text, the error names that in place of the malformed line.
     pub(crate) fn error(&self, line: Option<u64>, problem: InputProblem) -> InputError {
-        use InputProblem::{JsonArray, LlmTrace, Long, NoLog, NotALog, Round, Unknown};
+        use InputProblem::{Binary, JsonArray, LlmTrace, Long, NoLog, NotALog, Round, Unknown};
         let is_malformed =
             matches!(problem, LlmTrace(_) | Long | NoLog { .. } | NotALog | Round(_) | Unknown(_));
-        let problem = if is_malformed && self.is_json_array { JsonArray } else { problem };
+        let problem = match problem {
+            _ if is_malformed && self.is_binary => Binary,
+            _ if is_malformed && self.is_json_array => JsonArray,
+            problem => problem,
+        };
         InputError { path: self.path.clone(), line, problem, source: None }
     }
 
@@ -269,6 +274,7 @@ impl InputLines {
                     if line.number == 1 && !line.bytes.ends_with(b"\n") && text.contains(&b'\r') {
                         return Err(self.error(None, InputProblem::CarriageReturns));
                     }
+                    self.is_binary |= line.number == 1 && text.contains(&0);
                     self.is_json_array |= line.number == 1 && begins_json_array(text);
                     let is_row =
                         || SPREADSHEET_ERRORS.iter().any(|it| text.starts_with(it.as_bytes()));
@@ -373,21 +379,10 @@ fn is_zstd(head: &[u8]) -> bool {
         || matches!(head, [first, 0x2A, 0x4D, 0x18, ..] if first & 0xF0 == 0x50)
 }
 
-/// Reads text as UTF-8. PowerShell writes UTF-16, so the first bytes decide on the encoding.
-fn text(reader: impl Read + Send + 'static) -> io::Result<Box<dyn BufRead + Send>> {
-    let (head, reader) = peek(reader)?;
-    let without_mark = match head[..] {
-        [first, 0, second, 0, ..] if first != 0 && second != 0 => Some(encoding_rs::UTF_16LE),
-        [0, first, 0, second, ..] if first != 0 && second != 0 => Some(encoding_rs::UTF_16BE),
-        _ => None,
-    };
-    let decoded = DecodeReaderBytesBuilder::new()
-        .encoding(without_mark)
-        .bom_override(true)
-        .utf8_passthru(true)
-        .strip_bom(true)
-        .build(reader);
-    Ok(Box::new(BufReader::with_capacity(BUFFER_BYTES, decoded)))
+/// Reads text as UTF-8, or as UTF-16 after its byte order mark, as PowerShell writes it.
+fn text(reader: impl Read + Send + 'static) -> Box<dyn BufRead + Send> {
+    let decoded = DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(reader);
+    Box::new(BufReader::with_capacity(BUFFER_BYTES, decoded))
 }
 
 /// Reads the first bytes; fewer only if the source ends. A pipe may return them one by one.

@@ -393,7 +393,6 @@ mod tests {
                     .concat(),
             ),
             ("UTF-16 with a mark", utf16("\u{feff}")),
-            ("UTF-16 without", utf16("")),
             ("gzip of UTF-16", gzip(&utf16("\u{feff}"))),
             ("after zeros of copytruncate", zeros),
             ("ends of lines as on Windows", windows.into_bytes()),
@@ -402,6 +401,8 @@ mod tests {
             let events = replay(&bytes).unwrap_or_else(|error| panic!("{name}: {error}"));
             assert_eq!(text(&events), "0 /a 1; 1 /é 1", "{name}");
         }
+        let unmarked = error(&utf16(""));
+        assert!(unmarked.contains("UTF-16 without a byte order mark"), "{unmarked}");
         let whole = gzip(plain.as_bytes());
         let cut = error(&whole[..whole.len() / 2]);
         assert!(cut.contains("the gzip data is cut short or damaged"), "{cut}");

@@ -2,11 +2,12 @@
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use http::HeaderMap;
 use http::header::CONTENT_ENCODING;
 use mandoline_config_values::units::ByteSize;
+use mandoline_plumbing::lock::lock;
 use mandoline_upstream::decoder::decode;
 use serde::Deserialize;
 
@@ -70,7 +71,7 @@ impl HeldBody {
         if !headers.contains_key(CONTENT_ENCODING) {
             return inspect(&self.bytes);
         }
-        let _guard = self.budget.decoding.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = lock(&self.budget.decoding);
         let max_bytes = usize::try_from(self.budget.per_body.0).unwrap_or(usize::MAX);
         let decoded = decode(headers, &self.bytes, max_bytes).ok().flatten();
         inspect(decoded.as_deref().unwrap_or(&self.bytes))

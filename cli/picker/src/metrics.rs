@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use mandoline_control_port::metric_table::{MetricRow, record};
 use mandoline_control_port::open_metrics::OpenMetricsRecorder;
+use mandoline_plumbing::lock::lock;
 use metrics::{LabelSet, labels};
 
 use crate::refusal::Refusal;
@@ -45,7 +46,7 @@ impl Counters {
     }
 
     fn refused(&self) -> MutexGuard<'_, BTreeMap<&'static str, u64>> {
-        self.refused.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.refused)
     }
 }
 

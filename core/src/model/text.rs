@@ -8,17 +8,6 @@ pub fn parse_digits<T: FromStr>(text: &str) -> Option<T> {
     if text.bytes().all(|b| b.is_ascii_digit()) { text.parse().ok() } else { None }
 }
 
-/// Decodes UTF-16 with a byte-order mark, as PowerShell writes it. Returns `None` for other bytes.
-pub fn decode_utf16(bytes: &[u8]) -> Option<String> {
-    let ([mark, units @ ..], []) = bytes.as_chunks::<2>() else { return None };
-    let unit = match mark {
-        [0xff, 0xfe] => u16::from_le_bytes,
-        [0xfe, 0xff] => u16::from_be_bytes,
-        _ => return None,
-    };
-    char::decode_utf16(units.iter().copied().map(unit)).map(Result::ok).collect()
-}
-
 /// Errors show this many characters of a text, unless a good text may be longer.
 pub(crate) const SHOWN_MAX: usize = 80;
 

@@ -5,10 +5,11 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use http::Extensions;
+use mandoline_plumbing::lock::lock;
 use tokio::time::Instant;
 use tonic::{Request, Status};
 use tracing::{debug, warn};
@@ -147,7 +148,7 @@ struct SharedTokenUse {
 
 impl SharedTokenUse {
     fn begin(counts: &Arc<CallCounts>, client: Option<IpAddr>) -> Self {
-        let mut uses = counts.shared_token.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut uses = lock(&counts.shared_token);
         uses.latest = Some((Instant::now(), client));
         *uses.open.entry(client).or_default() += 1;
         Self { counts: Arc::clone(counts), client }
@@ -156,7 +157,7 @@ impl SharedTokenUse {
 
 impl Drop for SharedTokenUse {
     fn drop(&mut self) {
-        let mut uses = self.counts.shared_token.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut uses = lock(&self.counts.shared_token);
         uses.latest = Some((Instant::now(), self.client));
         if let Some(calls) = uses.open.get_mut(&self.client) {
             *calls -= 1;
@@ -211,13 +212,13 @@ impl CallCounts {
 
     /// Returns the counts of each caller and kind. A caller without a name has an empty one.
     pub fn all(&self) -> BTreeMap<(String, String), CallCount> {
-        self.kinds.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.kinds).clone()
     }
 
     /// Returns the latest time of a call by the shared token, and the address of its client. A call
     /// in progress counts as one of this moment.
     pub fn latest_shared_token(&self) -> Option<(Instant, Option<IpAddr>)> {
-        let uses = self.shared_token.lock().unwrap_or_else(PoisonError::into_inner);
+        let uses = lock(&self.shared_token);
         let latest = uses.latest.filter(|(_, client)| uses.open.contains_key(client));
         let open = latest.map(|(_, client)| client).or_else(|| uses.open.keys().next().copied());
         open.map(|client| (Instant::now(), client)).or(uses.latest)
@@ -228,7 +229,7 @@ impl CallCounts {
         debug!(caller, why, "Call refused");
         let refused = self.refused.fetch_add(1, Ordering::Relaxed) + 1;
         self.add(caller, why);
-        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = lock(&self.logged);
         if logged.is_some_and(|logged| logged.at.elapsed() < LOG_EVERY) {
             return;
         }
@@ -243,7 +244,7 @@ impl CallCounts {
     }
 
     fn add(&self, caller: &str, kind: &str) {
-        let mut kinds = self.kinds.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kinds = lock(&self.kinds);
         let key = (caller.to_owned(), kind.to_owned());
         if kinds.len() >= KINDS_MAX && !kinds.contains_key(&key) {
             drop_oldest(&mut kinds);

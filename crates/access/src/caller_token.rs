@@ -3,6 +3,7 @@
 use std::fmt;
 
 use chrono::{Days, NaiveDate, NaiveTime};
+use hex::FromHex;
 use ring::digest::{SHA256, digest};
 
 use crate::error::CallersError;
@@ -23,22 +24,13 @@ impl std::str::FromStr for TokenDigest {
     type Err = CallersError;
 
     fn from_str(text: &str) -> Result<Self, CallersError> {
-        let digits = text.as_bytes();
-        let mut bytes = [0; 32];
-        if digits.len() != 64 || !digits.iter().all(u8::is_ascii_hexdigit) {
-            return Err(CallersError::Digest);
-        }
-        for (byte, pair) in bytes.iter_mut().zip(digits.chunks(2)) {
-            let pair = std::str::from_utf8(pair).map_err(|_| CallersError::Digest)?;
-            *byte = u8::from_str_radix(pair, 16).map_err(|_| CallersError::Digest)?;
-        }
-        Ok(Self(bytes))
+        FromHex::from_hex(text).map(Self).map_err(|_| CallersError::Digest)
     }
 }
 
 impl fmt::Display for TokenDigest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(self.0))
     }
 }
 

@@ -11,7 +11,6 @@ use std::net::IpAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use chrono::NaiveDateTime;
-use mandoline_core::model::text::decode_utf16;
 
 /// The readable facts of a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -239,15 +238,6 @@ fn alternative_names(rest: &[u8]) -> Option<Vec<CertificateName>> {
 pub fn now() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
-}
-
-/// Removes the byte-order mark that some editors put before a PEM file or a token. If it is the
-/// mark of UTF-16, the text is converted to UTF-8.
-pub fn strip_byte_order_mark(mut pem: Vec<u8>) -> Vec<u8> {
-    if pem.starts_with(b"\xef\xbb\xbf") {
-        pem.drain(..3);
-    }
-    decode_utf16(&pem).map_or(pem, String::into_bytes)
 }
 
 #[cfg(test)]

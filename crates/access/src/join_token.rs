@@ -12,6 +12,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
+use mandoline_plumbing::problem_log::ProblemLog;
+use mandoline_plumbing::text::decode;
 use mandoline_proto::task_secret::shown_digest;
 use subtle::{Choice, ConstantTimeEq as _};
 use tokio::time::Instant;
@@ -20,7 +22,6 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tracing::{info, warn};
 
 use crate::caller_token::TokenDigest;
-use crate::certificate::strip_byte_order_mark;
 
 /// The token that each caller needs. Never printed. Clones share what they read.
 #[derive(Clone)]
@@ -37,12 +38,13 @@ type TokenHeader = MetadataValue<Ascii>;
 struct TokenFile {
     path: PathBuf,
     latest: Mutex<LatestRead>,
+    read_problems: ProblemLog,
 }
 
 /// The content of the file at the latest read, even if it could not be used.
 struct LatestRead {
     at: Instant,
-    content: Vec<u8>,
+    content: String,
 }
 
 /// A reason why a text is not a valid token.
@@ -72,15 +74,15 @@ const TOKENS_MAX: usize = 2;
 /// The largest file: far more than two tokens need in any encoding.
 const FILE_MAX_BYTES: usize = 64 << 10;
 
-/// Reads a file of tokens, without its byte order mark. It stops early if the file is too large.
-pub fn read_token_file(path: &Path) -> io::Result<Vec<u8>> {
+/// Reads a file of tokens. It stops early if the file is too large.
+pub fn read_token_file(path: &Path) -> io::Result<String> {
     let mut content = Vec::new();
     File::open(path)?.take(FILE_MAX_BYTES as u64 + 1).read_to_end(&mut content)?;
     if content.len() > FILE_MAX_BYTES {
         let why = format!("it has more than {FILE_MAX_BYTES} bytes, so it is no file with a token");
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
     }
-    Ok(strip_byte_order_mark(content))
+    Ok(decode(&content)?.into_owned())
 }
 
 /// The time between two reads of a file. A change has to count within ten seconds.
@@ -95,7 +97,11 @@ impl JoinToken {
     /// Parses the content of a file, and reads the file again while the process runs.
     pub fn from_file(path: &Path, text: &str) -> Result<Self, JoinTokenError> {
         let latest = LatestRead { at: Instant::now(), content: text.into() };
-        let file = TokenFile { path: path.to_owned(), latest: Mutex::new(latest) };
+        let file = TokenFile {
+            path: path.to_owned(),
+            latest: Mutex::new(latest),
+            read_problems: ProblemLog::default(),
+        };
         Ok(Self::with_headers(parse(text)?, Some(file)))
     }
 
@@ -170,12 +176,21 @@ impl TokenFile {
         if !self.path.is_file() {
             return None;
         }
-        let content = read_token_file(&self.path).ok()?;
+        let file = self.path.display();
+        let content = match read_token_file(&self.path) {
+            Ok(content) => content,
+            Err(error) => {
+                if self.read_problems.is_new(&error.to_string()) {
+                    warn!(%file, %error, "Cannot read the token file, so the token from before stays in use");
+                }
+                return None;
+            }
+        };
+        self.read_problems.clear();
         if content == latest.content {
             return None;
         }
-        let file = self.path.display();
-        let parsed = parse(&String::from_utf8_lossy(&content));
+        let parsed = parse(&content);
         latest.content = content;
         match parsed {
             Ok(headers) => {
@@ -191,7 +206,8 @@ impl TokenFile {
 }
 
 fn parse(text: &str) -> Result<Vec<TokenHeader>, JoinTokenError> {
-    let lines: Vec<&str> = text.trim().lines().map(str::trim).filter(|it| !it.is_empty()).collect();
+    let lines: Vec<&str> =
+        text.split(['\r', '\n']).map(str::trim).filter(|it| !it.is_empty()).collect();
     match lines.len() {
         0 => Err(JoinTokenError::Short(0)),
         1..=TOKENS_MAX => lines.into_iter().map(parse_line).collect(),
@@ -289,11 +305,22 @@ mod tests {
     #[test]
     fn a_token_reads_the_same_however_an_editor_saved_it() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let marked = format!("\u{feff}{OLD}");
-        let wide = |unit: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(unit).collect();
-        for bytes in [marked.as_bytes().to_vec(), wide(u16::to_le_bytes), wide(u16::to_be_bytes)] {
+        let read = |bytes: &[u8]| {
             std::fs::write(file.path(), bytes).unwrap();
-            assert_eq!(read_token_file(file.path()).unwrap(), OLD.as_bytes());
+            read_token_file(file.path())
+        };
+        for line_end in ["\n", "\r\n", "\r"] {
+            let marked = format!("\u{feff}{OLD}{line_end}{NEW}{line_end}");
+            let wide = |unit: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(unit).collect();
+            for bytes in
+                [marked.as_bytes().to_vec(), wide(u16::to_le_bytes), wide(u16::to_be_bytes)]
+            {
+                let token = JoinToken::new(&read(&bytes).unwrap()).unwrap();
+                assert!(shows(&token, OLD) && accepts(&token, NEW), "{bytes:?}");
+            }
         }
+        let unmarked: Vec<u8> = OLD.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let error = read(&unmarked).unwrap_err().to_string();
+        assert!(error.contains("UTF-16 without a byte order mark"), "{error}");
     }
 }

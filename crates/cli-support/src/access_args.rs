@@ -6,13 +6,13 @@
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
-use mandoline_access::certificate::strip_byte_order_mark;
 use mandoline_access::join_token::{JoinToken, JoinTokenError, read_token_file};
 use mandoline_config_values::overlay;
 use mandoline_control_port::access_config::AccessConfig;
 use mandoline_control_port::certificate_check::fault_of_files;
 use mandoline_core::model::user_error::UserError;
 use mandoline_distributor::cluster_tls::{ClusterTls, ClusterTlsFiles, read_revocation_lists};
+use mandoline_plumbing::text::read_pem;
 use serde::Deserialize;
 
 use crate::access_file::follow_access_file;
@@ -137,8 +137,7 @@ fn with_revocation_lists(mut tls: ClusterTls, path: &Path) -> Result<ClusterTls,
 /// Reads a token from its file. The token changes with the file.
 pub fn read_token(path: &Path) -> Result<JoinToken, UserError> {
     warn_if_world_readable(path);
-    let text = String::from_utf8(read_token_file(path).map_err(|error| unreadable(path, error))?)
-        .map_err(|_| UserError::new(format!("{} is not a text file", path.display())))?;
+    let text = read_token_file(path).map_err(|error| unreadable(path, error))?;
     JoinToken::from_file(path, &text).map_err(|error| invalid_token(path.display(), error))
 }
 
@@ -161,7 +160,7 @@ pub fn is_world_readable(path: &Path) -> bool {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, UserError> {
-    std::fs::read(path).map(strip_byte_order_mark).map_err(|error| unreadable(path, error))
+    read_pem(path).map_err(|error| unreadable(path, error))
 }
 
 fn unreadable(path: &Path, error: std::io::Error) -> UserError {

@@ -2,12 +2,13 @@
 //! and a token or a certificate that of the caller.
 
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use mandoline_access::join_token::JoinToken;
 use mandoline_distributor::client_certificate::ClientCertificates;
 use mandoline_distributor::cluster_tls::{ClusterTls, read_revocation_lists};
 use mandoline_distributor::connect::Connector;
+use mandoline_plumbing::lock::lock;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use tonic::transport::{Certificate, ClientTlsConfig, Identity, ServerTlsConfig};
@@ -108,7 +109,7 @@ pub fn client_check(
     let authority = tls.authority.clone();
     let files = tls.files.clone().unwrap_or_default();
     Some(move |chain: &[CertificateDer<'_>]| {
-        let mut clients = clients.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = lock(&clients);
         if let Ok(lists) = read_revocation_lists(&files.revoked)
             && let Ok(changed) = ClientCertificates::new(&authority, &lists)
         {

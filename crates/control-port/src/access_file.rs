@@ -2,11 +2,12 @@
 //! the process runs.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use arc_swap::{ArcSwap, Guard};
 use mandoline_access::caller_list::CallerList;
 use mandoline_access::certificate::now;
+use mandoline_plumbing::problem_log::ProblemLog;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
@@ -18,7 +19,7 @@ struct FileState {
     read: Box<ReadCallers>,
     active: ArcSwap<ActiveCallers>,
     /// Why the file cannot be used now.
-    problem: Mutex<Option<String>>,
+    problem: ProblemLog,
 }
 
 type ReadCallers = dyn Fn() -> Result<CallerList, String> + Send + Sync;
@@ -47,7 +48,7 @@ impl AccessFile {
         read: impl Fn() -> Result<CallerList, String> + Send + Sync + 'static,
     ) -> Self {
         let active = ArcSwap::from_pointee(ActiveCallers::new(callers));
-        Self(Arc::new(FileState { read: Box::new(read), active, problem: Mutex::default() }))
+        Self(Arc::new(FileState { read: Box::new(read), active, problem: ProblemLog::default() }))
     }
 
     /// Returns the callers in force.
@@ -62,24 +63,22 @@ impl AccessFile {
 
     /// Returns why the file cannot be used now. The last valid file stays in use.
     pub fn problem(&self) -> Option<String> {
-        self.0.problem.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.problem.last()
     }
 
     /// Reads the file again. The file may be on a slow disk, so this may take a while.
     pub fn reload(&self) {
         let read = (self.0.read)();
-        let mut problem = self.0.problem.lock().unwrap_or_else(PoisonError::into_inner);
         let new = match read {
             Ok(callers) => ActiveCallers::new(callers),
             Err(why) => {
-                if problem.as_ref() != Some(&why) {
+                if self.0.problem.is_new(&why) {
                     error!(%why, "The changed access file cannot be used: the callers from before stay in force");
                 }
-                *problem = Some(why);
                 return;
             }
         };
-        *problem = None;
+        self.0.problem.clear();
         let old = self.active();
         if (&new.callers, new.ended_tokens) != (&old.callers, old.ended_tokens) {
             info!("Using the changed access file");

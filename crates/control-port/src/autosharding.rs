@@ -9,7 +9,7 @@
 //! not list, and does not say so. In Kubernetes, a headless service lists all of them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,6 +19,8 @@ use mandoline_access::rights::Need;
 use mandoline_core::model::assignment::Assignment;
 use mandoline_core::model::name::JobName;
 use mandoline_distributor::hub::Subscription;
+use mandoline_plumbing::lock::lock;
+use mandoline_plumbing::problem_log::ProblemLog;
 use mandoline_proto::autosharding::{encode_chunks, packed_generation};
 use mandoline_proto::external::autosharding::autosharding_service_server::{
     AutoshardingService, AutoshardingServiceServer,
@@ -72,7 +74,7 @@ impl Autosharding {
     }
 
     fn encoding(&self, assignment: Arc<Assignment>) -> Arc<Encoding> {
-        let mut encodings = self.encodings.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut encodings = lock(&self.encodings);
         let known = encodings.get(&assignment.job).and_then(Weak::upgrade);
         known.filter(|known| Arc::ptr_eq(&known.assignment, &assignment)).unwrap_or_else(|| {
             let job = assignment.job.clone();
@@ -133,7 +135,7 @@ impl AutoshardingService for Autosharding {
             messages: Some(messages),
             initial_generation: config.latest_generation,
             sent: None,
-            last_error: String::new(),
+            faults: ProblemLog::default(),
         };
         let assignments = stream::unfold(Some(client), async |client| {
             let mut client = client?;
@@ -160,7 +162,7 @@ struct ClientStream {
     /// `None` before the first assignment.
     sent: Option<SentAssignments>,
     /// The client's last error text. The log has each only once in a row.
-    last_error: String,
+    faults: ProblemLog,
 }
 
 /// The assignments that a stream has sent.
@@ -249,11 +251,12 @@ impl ClientStream {
             why if why.is_empty() && !accepted => "it gives no reason".to_owned(),
             why => why,
         };
-        if !why.is_empty() && why != self.last_error {
+        if why.is_empty() {
+            self.faults.clear();
+        } else if self.faults.is_new(&why) {
             warn!(job = %self.job, client = self.name, accepted, why, "A client found a fault in the assignment");
         }
         self.subscription.note_rejection((!accepted).then_some(&why));
-        self.last_error = why;
         Ok(())
     }
 }

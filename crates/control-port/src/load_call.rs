@@ -18,6 +18,7 @@ use mandoline_core::leader::caller_reports::{CallerId, CallerReport};
 use mandoline_core::model::assignment::Assignment;
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::load::{LOAD_MAX_UNITS, Load};
+use mandoline_plumbing::text::decode;
 use serde_json::{Map, Value};
 use tokio::time::timeout;
 
@@ -63,8 +64,8 @@ async fn load(
 
 /// Reads a report, or says what is wrong with it.
 fn read(body: &[u8], assignment: &Assignment) -> Result<CallerReport, String> {
-    let body = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body);
-    let mut fields: Map<String, Value> = serde_json::from_slice(body)
+    let body = decode(body).map_err(|error| format!("the report is no JSON in UTF-8: {error}"))?;
+    let mut fields: Map<String, Value> = serde_json::from_str(&body)
         .map_err(|error| format!("the report is no JSON in UTF-8 like {EXAMPLE}: {error}"))?;
     let caller = fields.remove("caller");
     let caller = caller.as_ref().and_then(Value::as_str);

@@ -5,7 +5,7 @@
 //! The next one follows within a second or so.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mandoline_core::leader::caller_reports::key_counts::KeyCounts;
@@ -19,6 +19,7 @@ use mandoline_distributor::connect::Connector;
 use mandoline_distributor::dial::random_seed;
 use mandoline_distributor::hub::Hub;
 use mandoline_distributor::leader_client::LeaderClient;
+use mandoline_plumbing::lock::lock;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
@@ -111,10 +112,6 @@ impl LoadRelay {
     fn next(&self) -> Option<(JobName, CallerReport)> {
         lock(&self.0.waiting).pop_front()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

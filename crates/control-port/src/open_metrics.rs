@@ -6,9 +6,10 @@
 
 use std::fmt;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use indexmap::IndexMap;
+use mandoline_plumbing::lock::lock;
 use metrics::atomics::AtomicU64;
 use metrics::{
     Counter, Gauge, Histogram, Key, KeyName, LabelSet, Metadata, Recorder, SharedString, Unit,
@@ -106,7 +107,7 @@ impl OpenMetricsRecorder {
     }
 
     fn lock(&self) -> MutexGuard<'_, Families> {
-        self.families.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.families)
     }
 }
 

@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use futures_util::{Stream, stream};
 use mandoline_core::model::backoff::Backoff;
+use mandoline_plumbing::log_throttle::LogThrottle;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep_until};
-
-use crate::log_throttle::LogThrottle;
 
 /// A TCP listener that pauses after errors. Its methods are safe to cancel.
 #[derive(Debug)]

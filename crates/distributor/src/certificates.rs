@@ -2,12 +2,15 @@
 //! it expires.
 
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use mandoline_access::certificate::{self, Certificate, now, strip_byte_order_mark};
+use mandoline_access::certificate::{self, Certificate, now};
 use mandoline_access::tls_advice::advice;
+use mandoline_plumbing::lock::lock;
+use mandoline_plumbing::problem_log::ProblemLog;
+use mandoline_plumbing::text::decode_pem;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
@@ -59,7 +62,9 @@ pub struct ServerTls {
     /// The last warning about the expiry, in seconds since 1970. `i64::MIN`: there was none.
     warned_at: AtomicI64,
     /// Why the revocation lists cannot be used now.
-    revocation_problem: Mutex<Option<String>>,
+    revocation_problem: ProblemLog,
+    /// Why the files of the certificate or the key are not text.
+    text_problem: ProblemLog,
 }
 
 struct ActiveCertificate {
@@ -112,8 +117,15 @@ impl ServerTls {
         let last_read = Mutex::new(pem);
         let warned_at = AtomicI64::new(i64::MIN);
         let tls = tls.clone();
-        let revocation_problem = Mutex::default();
-        Ok(Arc::new(Self { tls, protocols, active, last_read, warned_at, revocation_problem }))
+        Ok(Arc::new(Self {
+            tls,
+            protocols,
+            active,
+            last_read,
+            warned_at,
+            revocation_problem: ProblemLog::default(),
+            text_problem: ProblemLog::default(),
+        }))
     }
 
     /// Returns the acceptor for the next handshake.
@@ -174,29 +186,42 @@ impl ServerTls {
             let certificate = tokio::fs::read(&files.certificate).await;
             // A file may be missing for a moment while it is replaced.
             if let (Ok(certificate), Ok(key)) = (certificate, tokio::fs::read(&files.key).await) {
-                let asks_clients = self.active.load().clients.is_some();
-                self.replace_if_changed(PemFiles {
-                    certificate: strip_byte_order_mark(certificate),
-                    key: strip_byte_order_mark(key),
-                    clients: asks_clients.then(|| {
-                        let authorities = self.tls.current_authority();
-                        let revoked = self.current_revoked(&authorities);
-                        ClientTrust { authorities, revoked }
-                    }),
-                });
+                self.use_files(&certificate, &key);
             }
         }
         self.warn_before_expiry(now());
     }
 
+    /// Takes the bytes of both files, with the CA and the revocation lists as they are now.
+    fn use_files(&self, certificate: &[u8], key: &[u8]) {
+        let (certificate, key) = match (decode_pem(certificate), decode_pem(key)) {
+            (Ok(certificate), Ok(key)) => (certificate.into_bytes(), key.into_bytes()),
+            (Err(error), _) | (_, Err(error)) => {
+                if self.text_problem.is_new(&error.to_string()) {
+                    error!(%error, "The changed certificate cannot be used: the previous one stays in use");
+                }
+                return;
+            }
+        };
+        self.text_problem.clear();
+
+        let asks_clients = self.active.load().clients.is_some();
+        let clients = asks_clients.then(|| {
+            let authorities = self.tls.current_authority();
+            let revoked = self.current_revoked(&authorities);
+            ClientTrust { authorities, revoked }
+        });
+        self.replace_if_changed(PemFiles { certificate, key, clients });
+    }
+
     /// Returns why the revocation lists cannot be used now. The last valid lists stay in use.
     pub fn revocation_problem(&self) -> Option<String> {
-        self.revocation_problem.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.revocation_problem.last()
     }
 
     /// Returns the revocation lists from their file, or those from before if the file is broken.
     fn current_revoked(&self, authorities: &[u8]) -> Vec<u8> {
-        let last = self.last_read.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = lock(&self.last_read);
         let before = last.clients.as_ref().map(|trust| trust.revoked.clone()).unwrap_or_default();
         drop(last);
         let file = self.tls.files.as_ref().map(|files| &files.revoked);
@@ -207,17 +232,18 @@ impl ServerTls {
                 .then_some(lists)
                 .ok_or_else(|| "it is no revocation list of version 2".to_owned())
         });
-        let mut problem = self.revocation_problem.lock().unwrap_or_else(PoisonError::into_inner);
-        let why = read.as_ref().err().map(|why| format!("{}: {why}", file.display()));
-        if let Some(why) = why.as_ref().filter(|why| problem.as_ref() != Some(why)) {
-            error!(%why, "The changed revocation list (--tls-crl) cannot be used: the one from before stays in force");
+        match read.as_ref().map_err(|why| format!("{}: {why}", file.display())) {
+            Ok(_) => self.revocation_problem.clear(),
+            Err(why) if self.revocation_problem.is_new(&why) => {
+                error!(%why, "The changed revocation list (--tls-crl) cannot be used: the one from before stays in force");
+            }
+            Err(_) => {}
         }
-        *problem = why;
         read.unwrap_or(before)
     }
 
     fn replace_if_changed(&self, pem: PemFiles) {
-        let mut last = self.last_read.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = lock(&self.last_read);
         if *last == pem {
             return;
         }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use mandoline_access::certificate::strip_byte_order_mark;
+use mandoline_plumbing::text::read_pem;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
@@ -69,14 +69,14 @@ impl ClusterTls {
 
     fn read(&self, file: impl Fn(&ClusterTlsFiles) -> &PathBuf) -> Option<Vec<u8>> {
         let path = self.files.as_ref().map(file).filter(|path| !path.as_os_str().is_empty())?;
-        std::fs::read(path).ok().map(strip_byte_order_mark)
+        read_pem(path).ok()
     }
 }
 
 /// Reads the lists of revoked certificates from a file. A partial list would admit revoked callers,
 /// so an error says what is wrong with the file.
 pub fn read_revocation_lists(path: &Path) -> Result<Vec<u8>, String> {
-    let pem = std::fs::read(path).map(strip_byte_order_mark).map_err(|error| error.to_string())?;
+    let pem = read_pem(path).map_err(|error| error.to_string())?;
     let mut lists = CertificateRevocationListDer::pem_slice_iter(&pem).peekable();
     if lists.peek().is_some() && lists.all(|list| list.is_ok()) {
         Ok(pem)

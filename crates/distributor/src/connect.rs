@@ -15,6 +15,7 @@ use std::time::Duration;
 use mandoline_access::join_token::{JoinToken, read_token_file};
 use mandoline_core::caller::watch::{PING_AFTER, PING_TIMEOUT};
 use mandoline_core::model::task::Address;
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::metadata::CLUSTER;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
@@ -27,7 +28,6 @@ use tracing::warn;
 
 pub use crate::connect::pages::{BoxedError, check_responds, read_page};
 pub use crate::connect::token::{TokenInjector, TokenVerifier};
-use crate::lock::lock;
 
 /// The timeout for a new connection.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -101,7 +101,6 @@ impl Connector {
         let fail =
             |why: &dyn fmt::Display| TokenFileError(path.display().to_string(), why.to_string());
         let text = read_token_file(path).map_err(|error| fail(&error))?;
-        let text = String::from_utf8_lossy(&text).into_owned();
         let token = JoinToken::from_file(path, &text).map_err(|error| fail(&error))?;
         Ok(self.with_join_token(token))
     }

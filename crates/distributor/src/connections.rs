@@ -11,6 +11,7 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mandoline_plumbing::log_throttle::LogThrottle;
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpStream;
@@ -22,7 +23,6 @@ use tracing::{debug, warn};
 use crate::accept::Acceptor;
 use crate::certificates::ServerTls;
 use crate::connections::stream::handshake;
-use crate::log_throttle::LogThrottle;
 
 pub use crate::connections::slot::{ConnectionSlot, PortConnections, RequestInProgress};
 pub use crate::connections::stream::ClientConnection;

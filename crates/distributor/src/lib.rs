@@ -10,9 +10,6 @@
 //! take connections, with or without TLS.
 
 #[doc(hidden)]
-pub mod lock;
-pub mod log_throttle;
-#[doc(hidden)]
 pub mod spans;
 pub mod accept;
 pub mod node_address;

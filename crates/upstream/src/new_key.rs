@@ -85,8 +85,7 @@ pub fn check_segments(path: &str) -> Result<(), AmbiguousPath> {
 }
 
 fn hexadecimal(bytes: [u8; 16]) -> HeaderValue {
-    let digits = format!("{:032x}", u128::from_be_bytes(bytes));
-    HeaderValue::try_from(digits).expect("digits fit a header")
+    HeaderValue::try_from(hex::encode(bytes)).expect("digits fit a header")
 }
 
 #[cfg(test)]

@@ -5,14 +5,13 @@
 //! incomplete, the configuration is rejected and the previous one stays in force.
 
 use std::fmt;
-use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mandoline_access::certificate::strip_byte_order_mark;
 use mandoline_access::tls_advice::advice;
-use mandoline_distributor::log_throttle::LogThrottle;
+use mandoline_plumbing::log_throttle::LogThrottle;
+use mandoline_plumbing::text::read_pem;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem};
 use rustls::{ClientConfig, RootCertStore, crypto};
@@ -141,8 +140,7 @@ fn fingerprint(files: &UpstreamTlsFiles) -> Result<u64, String> {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, String> {
-    let text = fs::read(path).map(strip_byte_order_mark);
-    text.map_err(|error| format!("{} cannot be read: {error}", path.display()))
+    read_pem(path).map_err(|error| format!("{} cannot be read: {error}", path.display()))
 }
 
 /// Reads the authorities that may sign the other side's certificate.

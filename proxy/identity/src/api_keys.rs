@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use hex::FromHex;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 
 /// The API keys of a file, each with the name of its holder.
@@ -59,15 +60,7 @@ impl ApiKeys {
 const NAME_MAX_BYTES: usize = 255;
 
 fn parse_digest(text: &str) -> Option<[u8; SHA256_OUTPUT_LEN]> {
-    let text = text.strip_prefix("sha256:").unwrap_or(text);
-    if text.len() != 2 * SHA256_OUTPUT_LEN || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
-        return None;
-    }
-    let mut digest = [0; SHA256_OUTPUT_LEN];
-    for (byte, at) in digest.iter_mut().zip((0..).step_by(2)) {
-        *byte = u8::from_str_radix(&text[at..at + 2], 16).ok()?;
-    }
-    Some(digest)
+    FromHex::from_hex(text.strip_prefix("sha256:").unwrap_or(text)).ok()
 }
 
 #[cfg(test)]

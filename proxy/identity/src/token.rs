@@ -191,8 +191,8 @@ impl AssertionSigner {
         let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(key.secret_pkcs8_der());
         let pair = pair.map_err(|_| AssertionKeyError)?;
         let digest = digest(&SHA256, pair.public_key().as_ref());
-        let id = digest.as_ref()[..KEY_ID_BYTES].iter().map(|byte| format!("{byte:02x}"));
-        Ok(Self { id: id.collect::<String>().into(), pair: Arc::new(pair) })
+        let id = hex::encode(&digest.as_ref()[..KEY_ID_BYTES]);
+        Ok(Self { id: id.into(), pair: Arc::new(pair) })
     }
 
     /// Signs the claims. They are valid from now on, for `LIFETIME`.

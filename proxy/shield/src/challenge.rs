@@ -178,23 +178,17 @@ impl PassKeys {
     /// Writes a stamp and its signature for a client, in hex.
     fn sign(&self, purpose: Purpose, stamp: u64, client: &[u8]) -> String {
         let tag = hmac::sign(&self.0[0], &message(purpose, stamp, client));
-        let mut text = format!("{stamp:016x}");
-        for byte in tag.as_ref() {
-            text += &format!("{byte:02x}");
-        }
-        text
+        format!("{stamp:016x}{}", hex::encode(tag))
     }
 
     /// Returns the stamp of a text that one of the keys has signed for this client.
     fn stamp(&self, purpose: Purpose, text: &str, client: &[u8]) -> Option<u64> {
-        let hex = text.as_bytes().as_chunks::<2>().0;
-        if text.len() != TEXT_BYTES {
+        // A client must not get a second text by changing the case of its digits.
+        if text.bytes().any(|digit| digit.is_ascii_uppercase()) {
             return None;
         }
         let mut bytes = [0; TEXT_BYTES / 2];
-        for (byte, [high, low]) in bytes.iter_mut().zip(hex) {
-            *byte = digit(*high)? << 4 | digit(*low)?;
-        }
+        hex::decode_to_slice(text, &mut bytes).ok()?;
         let (stamp, tag) = bytes.split_first_chunk()?;
         let stamp = u64::from_be_bytes(*stamp);
         let message = message(purpose, stamp, client);
@@ -209,14 +203,6 @@ const TEXT_BYTES: usize = 80;
 
 fn message(purpose: Purpose, stamp: u64, client: &[u8]) -> Vec<u8> {
     [&[purpose as u8][..], &stamp.to_be_bytes(), client].concat()
-}
-
-const fn digit(hex: u8) -> Option<u8> {
-    match hex {
-        b'0'..=b'9' => Some(hex - b'0'),
-        b'a'..=b'f' => Some(hex - b'a' + 10),
-        _ => None,
-    }
 }
 
 impl fmt::Debug for PassKeys {

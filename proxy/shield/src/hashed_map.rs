@@ -2,7 +2,9 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
+
+use mandoline_plumbing::lock::lock;
 
 /// A map by hashes.
 pub(crate) type HashedMap<V> = HashMap<u64, V, BuildHasherDefault<HashIsKey>>;
@@ -19,12 +21,12 @@ impl<V> SharedMap<V> {
     pub(crate) fn part(&self, key: u64) -> MutexGuard<'_, HashedMap<V>> {
         // A map uses the lowest and the highest bits.
         let index = usize::try_from((key >> 32) % PARTS as u64).expect("there are few parts");
-        self.0[index].lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0[index])
     }
 
     /// Locks all parts, one after the other.
     pub(crate) fn parts(&self) -> impl Iterator<Item = MutexGuard<'_, HashedMap<V>>> {
-        self.0.iter().map(|part| part.lock().unwrap_or_else(PoisonError::into_inner))
+        self.0.iter().map(lock)
     }
 }
 

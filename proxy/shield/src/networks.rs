@@ -41,7 +41,7 @@ impl NetworkSet {
         if text.trim().is_empty() {
             return Err(NetworkListError::Empty);
         }
-        if text.trim_start_matches('\u{feff}').trim_start().starts_with(['{', '[']) {
+        if text.trim_start().starts_with(['{', '[']) {
             let named = json_networks(text).filter(|named| !named.is_empty());
             let named = named.ok_or(NetworkListError::Json)?;
             return Self::of(named.iter().map(|(line, network)| (*line, &**network)));

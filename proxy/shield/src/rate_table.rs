@@ -1,7 +1,9 @@
 //! Each client's usage of rate limits, in bounded memory.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock};
+
+use mandoline_plumbing::lock::lock;
 
 use crate::loans::{LoanAnswer, LoanQuestion};
 use crate::rate::{RateExceeded, RateLeft, RateLimit, RateTaken};
@@ -184,7 +186,7 @@ impl RateTable {
             Some(bit) => (bit as usize + 1, FIRST_GROUPS << bit, FIRST_GROUPS << bit),
         };
         let part = self.parts[part].get_or_init(|| (0..len).map(|_| Group::default()).collect());
-        part[index - first].0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&part[index - first].0)
     }
 }
 

@@ -17,6 +17,7 @@ use std::thread;
 use std::time::Duration;
 
 use mandoline_config_values::text_form::TextForm;
+use mandoline_plumbing::problem_log::ProblemLog;
 use tracing::error;
 
 use crate::output_counts::{OutputCounts, OutputStats};
@@ -127,7 +128,7 @@ fn run(
     state: &QueueState,
 ) {
     let mut block = Vec::with_capacity(WRITE_BYTES);
-    let mut is_error_logged = false;
+    let problems = ProblemLog::default();
     while let Ok(first) = messages.recv() {
         let Batch { lines, control } = gather(first, messages, state, &mut block);
 
@@ -136,12 +137,11 @@ fn run(
         match written {
             Ok(()) => {
                 state.lines.written.fetch_add(lines, Relaxed);
-                is_error_logged = false;
+                problems.clear();
             }
             Err(error) => {
                 state.lines.failed.fetch_add(lines, Relaxed);
-                if !is_error_logged {
-                    is_error_logged = true;
+                if problems.is_new(&error.to_string()) {
                     error!(%error, "Cannot write the access log: lines are lost until this is fixed");
                 }
             }

@@ -31,12 +31,12 @@ pub(crate) const DOCUMENT_PREFIX: &str = "document:";
 impl NamedTexts {
     /// Reads a text.
     pub(crate) fn read(&self, named: &Path) -> Result<String, UserError> {
-        self.read_by(named, yaml_file::read_text)
+        self.read_by(named, yaml_file::read_text).map(with_unix_line_ends)
     }
 
     /// Reads a list, which may be longer than other files.
     pub(crate) fn read_list(&self, named: &Path) -> Result<String, UserError> {
-        self.read_by(named, |path| decode(path, &read_long(path)?))
+        self.read_by(named, |path| decode(path, &read_long(path)?)).map(with_unix_line_ends)
     }
 
     /// Reads a text. If it is a file without a checksum, `read_file` reads it.
@@ -75,7 +75,8 @@ impl NamedTexts {
                 "set it with `mandoline config set {name} FILE`; for a check, give --documents DIR"
             ))
         })?;
-        Ok(document.text.to_string())
+        // The admin API stores a text as it comes.
+        Ok(document.text.trim_start_matches('\u{feff}').to_owned())
     }
 
     /// Returns the path of a text on disk. Returns `None` for documents and URLs.
@@ -85,6 +86,12 @@ impl NamedTexts {
         let file = split_checksum(text).map_or(named, |(file, _)| Path::new(file));
         (!is_elsewhere).then(|| self.folder.join(file))
     }
+}
+
+/// Ends each line with LF. In a list whose lines end in CR alone, the first comment would otherwise
+/// hide all that follows.
+fn with_unix_line_ends(text: String) -> String {
+    if text.contains('\r') { text.replace("\r\n", "\n").replace('\r', "\n") } else { text }
 }
 
 fn decode(path: &Path, bytes: &[u8]) -> Result<String, UserError> {
@@ -109,6 +116,24 @@ pub(crate) fn document_name(source: &str) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::file::remote_texts::TextStorage;
+
+    #[test]
+    fn a_list_reads_the_same_however_an_editor_saved_it() {
+        let folder = tempfile::tempdir().unwrap();
+        let remote = RemoteTexts::new(TextStorage::Disabled);
+        let texts = NamedTexts { folder: folder.path().to_owned(), documents: None, remote };
+        let clean = "# blocked\n192.0.2.0/24\n";
+        for line_end in ["\n", "\r\n", "\r"] {
+            let marked = format!("\u{feff}{}", clean.replace('\n', line_end));
+            let wide = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            for bytes in [marked.into_bytes(), wide] {
+                std::fs::write(folder.path().join("list"), bytes).unwrap();
+                assert_eq!(texts.read_list(Path::new("list")).unwrap(), clean);
+                assert_eq!(texts.read(Path::new("list")).unwrap(), clean);
+            }
+        }
+    }
 
     #[test]
     fn a_list_without_an_end_is_refused_at_the_limit() {

@@ -7,13 +7,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
 use mandoline_config_values::yaml_file::decode_text;
 use mandoline_core::model::user_error::UserError;
+use mandoline_plumbing::atomic_file::{self, Readers};
+use mandoline_plumbing::lock::lock;
+use mandoline_plumbing::problem_log::ProblemLog;
 use mandoline_upstream::http_client::{ServiceUrl, http_get};
 use ring::digest::{SHA256, digest};
 use tokio::sync::watch;
@@ -46,8 +48,7 @@ pub(crate) fn split_checksum(named: &str) -> Option<(&str, &str)> {
 
 /// Checks a text against its digest.
 pub(crate) fn check(bytes: &[u8], sha256: &str) -> Result<(), UserError> {
-    let found: String =
-        digest(&SHA256, bytes).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    let found = hex::encode(digest(&SHA256, bytes));
     if found.eq_ignore_ascii_case(sha256) {
         return Ok(());
     }
@@ -170,11 +171,10 @@ impl RemoteTexts {
     /// Fetches a text, and retries until that succeeds.
     async fn fetch(self: Arc<Self>, text: RemoteText) {
         let RemoteText { url, sha256 } = &text;
-        let mut has_failed = false;
+        let problems = ProblemLog::default();
         while let Err(failure) = self.fetch_once(&text).await {
             let why = failure.line();
-            if !has_failed {
-                has_failed = true;
+            if problems.is_new(&why) {
                 warn!(%url, why, "Cannot fetch a text of the configuration; what needs it keeps its former version");
             }
             if let Some(fetch) = self.state().fetches.get_mut(sha256) {
@@ -246,7 +246,7 @@ impl RemoteTexts {
     }
 
     fn state(&self) -> MutexGuard<'_, TextState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 
@@ -271,14 +271,9 @@ fn touch(path: &Path) {
 
 /// Writes a text atomically.
 fn save(folder: &Path, name: &str, bytes: &[u8]) -> Result<(), UserError> {
-    // Two processes may do this during a handover.
-    let temp_path = folder.join(format!("{name}.{}", std::process::id()));
     let write = || {
         fs::create_dir_all(folder)?;
-        let mut file = File::create(&temp_path)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&temp_path, folder.join(name))
+        atomic_file::replace(&folder.join(name), bytes, Readers::ByUmask)
     };
     write().map_err(|error| {
         UserError::new(format!("cannot write to {}", folder.display())).because(error)

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use mandoline_core::model::generation::Generation;
 use mandoline_core::proxies::pause_flags::{AtEnd, Flags, Pause, PauseId, PauseOrder, PausePhase};
-use mandoline_distributor::lock::lock;
+use mandoline_plumbing::lock::lock;
 use tokio::sync::watch;
 use tokio::time::Instant;
 

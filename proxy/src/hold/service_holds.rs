@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::name::JobName;
-use mandoline_distributor::lock::lock;
+use mandoline_plumbing::lock::lock;
 use tokio::time::Instant;
 
 /// The longest hold.

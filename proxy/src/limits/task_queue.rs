@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mandoline_core::model::task::SessionId;
-use mandoline_distributor::lock::lock;
+use mandoline_plumbing::lock::lock;
 use mandoline_shield::fair_queue::{Flows, QueuePosition};
 use mandoline_shield::task_turns::{TaskTurns, TurnCounts, TurnEnd, TurnNumber};
 use tokio::sync::oneshot;

@@ -38,7 +38,7 @@ use std::time::Duration;
 
 use listenfd::ListenFd;
 use mandoline_distributor::accept::AcceptBackoff;
-use mandoline_distributor::lock::lock;
+use mandoline_plumbing::lock::lock;
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,

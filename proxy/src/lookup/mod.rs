@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use mandoline_config_values::units::{AsBytes, AsDuration};
 use mandoline_core::model::key_hash::KEY_MAX_BYTES;
-use mandoline_distributor::lock::lock;
-use mandoline_distributor::log_throttle::LogThrottle;
+use mandoline_plumbing::lock::lock;
+use mandoline_plumbing::log_throttle::LogThrottle;
 use serde::Deserialize;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc::error::TrySendError;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mandoline_core::model::task::{Address, SessionId};
-use mandoline_distributor::lock::lock;
+use mandoline_plumbing::lock::lock;
 
 use crate::request_record::{RequestOutcome, RequestRecord};
 

@@ -13,7 +13,7 @@ use mandoline_core::model::generation::Generation;
 use mandoline_core::model::name::JobName;
 use mandoline_core::model::task::{Address, SessionId};
 use mandoline_core::proxies::pause_flags::{PauseId, PauseScope};
-use mandoline_distributor::lock::lock;
+use mandoline_plumbing::lock::lock;
 
 use crate::lookup::LookupStats;
 use crate::metrics::counters::{CounterId, Counters, EventCounts, RouteCounters, TaskCounterId};

@@ -15,8 +15,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
 use http::HeaderMap;
-use mandoline_distributor::lock::lock;
 use mandoline_http_cache::stored_head::Arrival;
+use mandoline_plumbing::lock::lock;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};

@@ -4,8 +4,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use http::HeaderMap;
-use mandoline_distributor::lock::lock;
 use mandoline_http_cache::stored_head::StoredHead;
+use mandoline_plumbing::lock::lock;
 
 use crate::response_cache::{KeyDigest, OVERHEAD_BYTES, ResponseSource};
 

@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use mandoline_distributor::lock::lock;
+use mandoline_plumbing::lock::lock;
 use tokio::time::Instant;
 
 /// Counters by name. Each expires one window after its first increment.

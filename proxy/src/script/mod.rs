@@ -9,10 +9,10 @@ pub(crate) mod action;
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use mandoline_distributor::log_throttle::LogThrottle;
 use mandoline_lua::budget::CallLimits;
 use mandoline_lua::error::ScriptError;
 use mandoline_lua::sandbox::{Progress, Sandbox, ScriptCall, ScriptFunction};
+use mandoline_plumbing::log_throttle::LogThrottle;
 use mlua::{BString, MultiValue};
 
 use crate::config::script::{ScriptConfig, ScriptStage};

@@ -16,7 +16,7 @@ use mandoline_core::model::name::JobName;
 use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::UserError;
 use mandoline_distributor::connect::Connector;
-use mandoline_distributor::lock::lock;
+use mandoline_plumbing::lock::lock;
 use tokio::task::JoinSet;
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;

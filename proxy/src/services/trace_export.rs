@@ -12,6 +12,7 @@ use bytes::Bytes;
 use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::text_form::TextForm;
 use mandoline_core::model::user_error::chain;
+use mandoline_plumbing::problem_log::ProblemLog;
 use mandoline_proto::external::otlp_traces::any_value::Value;
 use mandoline_proto::external::otlp_traces::trace_service_client::TraceServiceClient;
 use mandoline_proto::external::otlp_traces::{
@@ -74,7 +75,7 @@ async fn run(
     instance: String,
 ) {
     let mut collector = TraceServiceClient::new(channel);
-    let mut is_error_logged = false;
+    let problems = ProblemLog::default();
     while let Some(first) = messages.recv().await {
         let (batch, flush) = gather(first, &mut messages).await;
         let count = batch.len() as u64;
@@ -82,13 +83,13 @@ async fn run(
             match export(&mut collector, batch, &instance).await {
                 Ok(()) => {
                     counts.written.fetch_add(count, Relaxed);
-                    is_error_logged = false;
+                    problems.clear();
                 }
                 Err(status) => {
                     counts.failed.fetch_add(count, Relaxed);
-                    if !is_error_logged {
-                        is_error_logged = true;
-                        warn!(error = chain(&status), "Spans could not be exported");
+                    let error = chain(&status);
+                    if problems.is_new(&error) {
+                        warn!(error, "Spans could not be exported");
                     }
                 }
             }
@@ -250,8 +251,7 @@ mod tests {
         let resource = &group.resource.as_ref().unwrap().attributes;
         assert_eq!(named(resource, "service.instance.id").as_deref(), Some("p1"));
         let [span] = &group.scope_spans[0].spans[..] else { panic!("{export:?}") };
-        let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-        assert_eq!((hex(&span.trace_id), hex(&span.parent_span_id)), (trace.into(), parent.into()));
+        assert_eq!([&span.trace_id, &span.parent_span_id].map(hex::encode), [trace, parent]);
         assert_eq!(
             (&*span.name, span.kind, span.status),
             ("GET kv", 2, Some(pb::Status { code: 2 }))

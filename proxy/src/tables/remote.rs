@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use mandoline_core::model::user_error::chain;
-use mandoline_distributor::lock::lock;
+use mandoline_plumbing::lock::lock;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};

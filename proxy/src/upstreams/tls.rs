@@ -11,7 +11,7 @@ use mandoline_access::certificate::now;
 use mandoline_access::certificate::{self, CertificateName};
 use mandoline_access::proven_names::ConstrainedRoots;
 use mandoline_access::tls_advice::advice;
-use mandoline_distributor::lock::lock;
+use mandoline_plumbing::lock::lock;
 use mandoline_upstream::tls::{authorities, certificates, private_key};
 use rustls::ServerConfig;
 use rustls::crypto::CryptoProvider;

@@ -8,10 +8,10 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use mandoline_access::certificate::strip_byte_order_mark;
 use mandoline_core::model::user_error::chain;
 use mandoline_distributor::cluster_tls::{ClusterTls, ClusterTlsFiles, read_revocation_lists};
-use mandoline_distributor::lock::lock;
+use mandoline_plumbing::lock::lock;
+use mandoline_plumbing::text;
 use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -191,11 +191,11 @@ impl Contents {
 /// empty list of CAs.
 fn read_pem(variable: &'static str, path: &Path, label: &str) -> Result<Vec<u8>, EnvError> {
     let file = path.display();
-    let pem = std::fs::read(path)
+    let pem = text::read_pem(path)
         .map_err(|error| EnvError::invalid(variable, format!("cannot read {file}: {error}")))?;
     if !String::from_utf8_lossy(&pem).contains(&format!("{label}-----")) {
         let problem = format!("expected a {} in PEM format in {file}", label.to_lowercase());
         return Err(EnvError::invalid(variable, problem));
     }
-    Ok(strip_byte_order_mark(pem))
+    Ok(pem)
 }

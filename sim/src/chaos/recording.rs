@@ -160,7 +160,7 @@ fn load_map(given: &[(String, f64)]) -> Result<SliceMap<Load>, RoundProblem> {
     let mut before: Option<Vec<u8>> = None;
     for (text, load) in given {
         let order = || RoundProblem::Order(text.clone());
-        let bytes = hex(text).ok_or_else(|| RoundProblem::Key(text.clone()))?;
+        let bytes = hex::decode(text).map_err(|_| RoundProblem::Key(text.clone()))?;
         if before.as_ref().is_some_and(|before| *before >= bytes) {
             return Err(order());
         }
@@ -185,15 +185,6 @@ fn slice_key_of(bytes: &[u8]) -> Option<SliceKey> {
     first[..taken].copy_from_slice(&bytes[..taken]);
     let slice_key = SliceKey(u64::from_be_bytes(first));
     if bytes.len() > 8 { slice_key.next() } else { Some(slice_key) }
-}
-
-fn hex(text: &str) -> Option<Vec<u8>> {
-    let has_whole_pairs = text.is_ascii() && text.len().is_multiple_of(2);
-    let pairs = text.as_bytes().chunks(2).map(|pair| {
-        let digit = |byte: u8| char::from(byte).to_digit(16);
-        Some((digit(pair[0])? * 16 + digit(pair[1])?) as u8)
-    });
-    if has_whole_pairs { pairs.collect() } else { None }
 }
 
 #[cfg(test)]

@@ -2,7 +2,6 @@
 package mandoline;
 
 import static java.lang.System.Logger.Level.WARNING;
-import static java.nio.charset.StandardCharsets.UTF_16;
 import static java.nio.charset.StandardCharsets.UTF_8;
 import static java.util.concurrent.TimeUnit.SECONDS;
 
@@ -12,7 +11,6 @@ import java.nio.file.Path;
 import java.util.List;
 import java.util.function.LongSupplier;
 import java.util.function.Supplier;
-import java.util.stream.Stream;
 
 final class TokenFile implements Supplier<String> {
     /** A change has to count within ten seconds. */
@@ -68,22 +66,23 @@ final class TokenFile implements Supplier<String> {
         }
     }
 
-    /** Drops the byte order mark. Of a wrong file it reads only the beginning. */
+    /** Drops the byte order mark of UTF-8. Of a wrong file it reads only the beginning. */
     private String read() throws IOException {
         try (var file = Files.newInputStream(path)) {
             byte[] bytes = file.readNBytes(FILE_MAX_BYTES + 1);
             if (bytes.length > FILE_MAX_BYTES) {
                 throw new IOException("it has more than " + FILE_MAX_BYTES + " bytes, so it is no file with a token");
             }
-            // Both marks of UTF-16 begin with a byte that UTF-8 does not have.
-            boolean isUtf16 = bytes.length > 0 && Byte.toUnsignedInt(bytes[0]) >= 0xFE;
-            return new String(bytes, isUtf16 ? UTF_16 : UTF_8).replaceFirst("^\uFEFF", "");
+            return new String(bytes, UTF_8).replaceFirst("^\uFEFF", "");
         }
     }
 
     /** Checks all lines. Its exceptions never contain a token. */
     private String firstToken() {
-        List<String> tokens = Stream.of(content.split("\n")).map(String::strip).filter(it -> !it.isEmpty()).toList();
+        if (content.contains("\0") || content.contains("\uFFFD")) {
+            throw invalid("it is not text in UTF-8: save it as UTF-8, not as UTF-16");
+        }
+        List<String> tokens = content.lines().map(String::strip).filter(it -> !it.isEmpty()).toList();
         if (tokens.isEmpty() || tokens.size() > TOKENS_MAX) {
             throw invalid("there are " + tokens.size() + " tokens: write one or two, one a line");
         }

@@ -28,7 +28,7 @@ final class TokenFileTest {
             {null, NEW},
             {"0123", NEW},
             {"", NEW},
-            {OLD, OLD},
+            {OLD + "\r" + NEW + "\r", OLD},
         }) {
             if (step[0] == null) {
                 Files.delete(path);
@@ -41,10 +41,10 @@ final class TokenFileTest {
         }
     }
 
-    static void aTokenMayBeInUtf16() throws Exception {
+    static void aTokenInUtf16IsRefusedWithTheCause() throws Exception {
         for (var charset : List.of(StandardCharsets.UTF_16LE, StandardCharsets.UTF_16BE)) {
             Path path = Files.writeString(temporaryFile(), "\uFEFF" + OLD + "\r\n", charset);
-            equal(OLD, new TokenFile(path, () -> 0).get());
+            fails(IllegalArgumentException.class, "save it as UTF-8", () -> new TokenFile(path, () -> 0));
         }
     }
 

@@ -1,12 +1,12 @@
-//! Reads text files in UTF-8 or UTF-16, with or without a byte-order mark.
+//! Reads text files up to a size limit, with errors that say what to do.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 
-use mandoline_core::model::text::decode_utf16;
 use mandoline_core::model::user_error::UserError;
+use mandoline_plumbing::text::decode;
 
 /// The size limit of a file. It is far above any configuration, and keeps a wrong path from filling
 /// the memory.
@@ -66,60 +66,12 @@ fn unreadable(path: &Path, error: &io::Error) -> UserError {
 
 /// Decodes the bytes of a file, without the byte-order mark.
 pub fn decode_text(bytes: &[u8]) -> Result<String, UserError> {
-    let text = match bytes {
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => decode_utf16(bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] => return utf8(rest),
-        _ => return utf8(bytes),
-    };
-    text.ok_or_else(|| {
-        UserError::new("the file begins like UTF-16 but is not valid").try_this("save it as UTF-8")
-    })
-}
-
-fn utf8(bytes: &[u8]) -> Result<String, UserError> {
-    let text = std::str::from_utf8(bytes).map_err(|error| {
-        let line = bytes[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count() + 1;
-        let what = if bytes.contains(&0) {
-            "this is not a text file".to_owned()
-        } else {
-            format!("line {line} is not valid UTF-8")
-        };
-        UserError::new(what).try_this("name a text file, saved as UTF-8")
-    })?;
-    Ok(text.to_owned())
+    decode(bytes).map(String::from).map_err(UserError::new)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_text_reads_the_same_however_an_editor_saved_it() {
-        let text = "name: caf\u{e9}\n";
-        let wide = |mark: [u8; 2], to: fn(u16) -> [u8; 2]| -> Vec<u8> {
-            mark.into_iter().chain(text.encode_utf16().flat_map(to)).collect()
-        };
-        for bytes in [
-            text.as_bytes().to_vec(),
-            [b"\xef\xbb\xbf", text.as_bytes()].concat(),
-            wide([0xff, 0xfe], u16::to_le_bytes),
-            wide([0xfe, 0xff], u16::to_be_bytes),
-        ] {
-            assert_eq!(decode_text(&bytes).unwrap(), text);
-        }
-    }
-
-    #[test]
-    fn what_is_no_text_is_named_with_its_line() {
-        for (bytes, expected) in [
-            (&b"a: b\nname: caf\xe9\n"[..], "line 2 is not valid UTF-8"),
-            (b"\x1f\x8b\x08\x00\x00\x00", "this is not a text file"),
-            (b"\xff\xfea", "UTF-16"),
-        ] {
-            let failure = decode_text(bytes).unwrap_err().to_string();
-            assert!(failure.contains(expected) && failure.contains("UTF-8"), "{failure}");
-        }
-    }
 
     #[test]
     fn a_stream_has_the_limit_and_the_encodings_of_a_file() {

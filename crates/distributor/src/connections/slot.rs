@@ -4,8 +4,9 @@
 //! it when a request or a connection ends.
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
+use mandoline_plumbing::lock::lock;
 use tokio_util::sync::CancellationToken;
 
 use crate::client_certificate::ClientNames;
@@ -42,7 +43,7 @@ impl PortConnections {
     }
 
     fn lock(&self) -> MutexGuard<'_, ConnectionSlots<CancellationToken>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

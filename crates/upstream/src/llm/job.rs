@@ -10,8 +10,8 @@ use mandoline_core::model::name::JobName;
 use mandoline_core::model::task::{SessionId, Task};
 use mandoline_core::model::time::Time;
 use mandoline_distributor::clock::TokioClock;
-use mandoline_distributor::lock::lock;
 use mandoline_llm::server_choice::LlmRouter;
+use mandoline_plumbing::lock::lock;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 

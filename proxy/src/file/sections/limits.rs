@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use http::header::{HeaderName, HeaderValue};
 use mandoline_config_values::units::{ByteSize, HumanDuration};
+use mandoline_config_values::yaml_file;
 use mandoline_core::model::user_error::UserError;
 use serde::Deserialize;
 
@@ -111,8 +112,9 @@ impl PausesSection {
             .map_err(|_| failure(format!("{name:?} is not a valid header name")))?;
         let secret_file = base_dir.join(secret_file);
         let path = secret_file.display();
-        let secret = std::fs::read_to_string(&secret_file)
-            .map_err(|error| failure(format!("cannot read the secret in {path}")).because(error))?;
+        let secret = yaml_file::read_text(&secret_file).map_err(|error| {
+            failure(format!("cannot read the secret in {path}")).because(error.line())
+        })?;
         let secret = HeaderValue::try_from(secret.trim()).ok().filter(|secret| !secret.is_empty());
         let mut secret = secret
             .ok_or_else(|| failure(format!("the secret in {path} must be one line of text")))?;

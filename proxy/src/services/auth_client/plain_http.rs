@@ -10,7 +10,7 @@ use http::header::{self, HeaderName, HeaderValue};
 use http::{Request, Response};
 use http_body_util::{BodyExt, Empty, Limited};
 use mandoline_core::model::user_error::chain;
-use mandoline_distributor::lock::lock;
+use mandoline_plumbing::lock::lock;
 use mandoline_upstream::http_client::{HttpConnection, ServiceUrl, connect};
 use mandoline_upstream::tls::UpstreamTls;
 

@@ -5,7 +5,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_distributor::lock::lock;
+use mandoline_plumbing::lock::lock;
 use tokio::time::{error::Elapsed, sleep, timeout};
 use tracing::{info, warn};
 
