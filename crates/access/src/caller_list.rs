@@ -4,11 +4,11 @@
 //! names: every caller with the cluster's token has the rights of that token.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use crate::caller_token::{CallerToken, LastDay, TokenDigest};
 use crate::certificate::{self, CertificateName};
+use crate::certificate_pattern::{CertificatePattern, NameRule};
 use crate::error::{CALLER_NAME_MAX, CallersError};
 use crate::rights::{Need, Right};
 
@@ -18,7 +18,7 @@ pub struct NamedCaller {
     /// Its name, for logs and the record of changes.
     pub name: String,
     /// The names in its certificates.
-    pub certificates: Vec<String>,
+    pub certificates: Vec<CertificatePattern>,
     /// Its tokens.
     pub tokens: Vec<CallerToken>,
     /// What it may do.
@@ -46,7 +46,7 @@ pub enum CallerProofError {
 pub struct CallerList {
     all: BTreeMap<String, Arc<NamedCaller>>,
     tokens: BTreeMap<TokenDigest, (Arc<NamedCaller>, Option<LastDay>)>,
-    certificates: BTreeMap<String, Arc<NamedCaller>>,
+    certificates: BTreeMap<NameRule, Arc<NamedCaller>>,
 }
 
 impl CallerList {
@@ -83,8 +83,9 @@ impl CallerList {
             }
         }
         for pattern in &caller.certificates {
-            let pattern = check_certificate_name(pattern)?;
-            if let Some(other) = self.certificates.insert(pattern, Arc::clone(&caller)) {
+            if let Some(other) =
+                self.certificates.insert(pattern.rule().clone(), Arc::clone(&caller))
+            {
                 return Err(CallersError::Shared(other.name.clone(), name, "certificate"));
             }
         }
@@ -133,29 +134,9 @@ impl CallerList {
 
     /// Returns the caller with one of these names in its certificate.
     pub fn with_certificate(&self, names: &[CertificateName]) -> Option<Arc<NamedCaller>> {
-        let find = |name: &str| self.certificates.get(name).cloned();
-        names.iter().find_map(|name| match name {
-            CertificateName::Uri(uri) => find(uri),
-            // A CA may guard URIs more strictly than host names.
-            CertificateName::Dns(host) if host.contains(':') => None,
-            CertificateName::Dns(host) => find(host).or_else(|| {
-                let (_, domain) = host.split_once('.')?;
-                find(&format!("*.{domain}"))
-            }),
-            CertificateName::Mail(_) | CertificateName::Ip(_) => None,
-        })
-    }
-
-    /// Returns the names under `certificates` that are no host names or URIs, with their callers.
-    pub fn useless_names(&self) -> impl Iterator<Item = (&str, &str)> {
-        let useless = self.certificates.iter().filter(|(name, _)| is_useless(name));
-        useless.map(|(name, caller)| (name.as_str(), caller.name.as_str()))
-    }
-
-    /// Returns the last days that were not written as a date, each with its caller.
-    pub fn mistyped_days(&self) -> impl Iterator<Item = (LastDay, &str)> {
-        self.tokens.values().filter_map(|(caller, until)| {
-            Some((until.filter(|day| day.is_mistyped)?, caller.name.as_str()))
+        names.iter().filter_map(NameRule::exactly).find_map(|exact| {
+            let by_wildcard = || self.certificates.get(&exact.wildcard()?);
+            self.certificates.get(&exact).or_else(by_wildcard).cloned()
         })
     }
 
@@ -163,7 +144,7 @@ impl CallerList {
     pub fn ending_tokens(&self, now: i64) -> impl Iterator<Item = (&NamedCaller, LastDay)> {
         self.all().filter_map(move |caller| {
             let days = caller.tokens.iter().map(|token| token.until);
-            let last = days.collect::<Option<Vec<_>>>()?.into_iter().max_by_key(|day| day.ends)?;
+            let last = days.collect::<Option<Vec<_>>>()?.into_iter().max()?;
             last.is_near(now).then_some((caller, last))
         })
     }
@@ -209,49 +190,9 @@ fn unknown_names(names: &[CertificateName]) -> CallerProofError {
     }
 }
 
-/// Returns true for a name as OpenSSL prints it, for a subject, for a mail or IP address, and for
-/// a name with other characters than a host name has.
-fn is_useless(name: &str) -> bool {
-    let is_printed =
-        |kind: &str| ["uri", "dns", "email", "ip"].contains(&&*kind.to_ascii_lowercase());
-    name.parse::<IpAddr>().is_ok()
-        || name.split_once(':').map_or_else(
-            || name.contains(|c: char| !c.is_ascii_alphanumeric() && !"-_.*".contains(c)),
-            |(kind, _)| is_printed(kind) || kind.contains('='),
-        )
-}
-
-/// Returns a host name or a URI as certificates have it.
-fn check_certificate_name(name: &str) -> Result<String, CallersError> {
-    let is_uri = name.contains("://");
-    let host = name.strip_prefix("*.").unwrap_or(name);
-    if is_uri && name.contains('*') || host.contains('*') {
-        return Err(CallersError::CertificateWildcard(name.to_owned()));
-    }
-    if host.is_empty() || !name.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err(CallersError::CertificateForm(name.to_owned()));
-    }
-    Ok(if is_uri { name.to_owned() } else { name.to_ascii_lowercase() })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_token_counts_until_its_last_day_is_over() {
-        let token: CallerToken = format!("{} until 2027-03-01", "0".repeat(64)).parse().unwrap();
-        let day = token.until.unwrap();
-        // 2 March 2027, 00:00
-        let ends = 1_803_945_600;
-        let hour = 3_600;
-        let week = 7 * 24 * hour;
-        assert_eq!([3, 2, 1].map(|weeks| day.is_near(ends - weeks * week)), [false, true, true]);
-        assert_eq!(
-            [ends - hour, ends - 1, ends, ends + hour].map(|now| day.is_over(now)),
-            [false, false, true, true]
-        );
-    }
 
     #[test]
     fn a_right_allows_what_it_says_and_no_more() {
@@ -281,8 +222,12 @@ mod tests {
     fn a_host_name_does_not_pass_for_a_uri() {
         let uri = || "spiffe://example.org/ann".to_owned();
         let may = vec!["peer".parse().unwrap()];
-        let ann =
-            NamedCaller { name: "ann".to_owned(), certificates: vec![uri()], tokens: vec![], may };
+        let ann = NamedCaller {
+            name: "ann".to_owned(),
+            certificates: vec![uri().parse().unwrap()],
+            tokens: vec![],
+            may,
+        };
         let callers = CallerList::new([ann]).unwrap();
         assert!(callers.with_certificate(&[CertificateName::Uri(uri())]).is_some());
         assert!(callers.with_certificate(&[CertificateName::Dns(uri())]).is_none());
@@ -292,7 +237,7 @@ mod tests {
     fn nodes_of_all_versions_find_the_same_fingerprint() {
         let caller = NamedCaller {
             name: "nodes".to_owned(),
-            certificates: vec!["*.example.org".to_owned()],
+            certificates: vec!["*.example.org".parse().unwrap()],
             tokens: vec![format!("{} until 2027-03-01", "0".repeat(64)).parse().unwrap()],
             may: vec!["peer".parse().unwrap(), "serve carts*".parse().unwrap()],
         };

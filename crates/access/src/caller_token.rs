@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use chrono::{Days, NaiveDate, NaiveTime};
+use chrono::{Datelike as _, NaiveDate, NaiveTime};
 use hex::FromHex;
 use ring::digest::{SHA256, digest};
 
@@ -70,25 +70,20 @@ impl fmt::Display for CallerToken {
 }
 
 /// The last day of a token, by universal time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LastDay {
-    /// Year, month and day.
-    date: [u16; 3],
-    /// Its end, in seconds since 1970.
-    pub(crate) ends: i64,
-    /// Whether the text was no date, such as `2027-02-31`. Released versions took it for one.
-    pub(crate) is_mistyped: bool,
-}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LastDay(NaiveDate);
+
+const DAY_SECONDS: i64 = 86_400;
 
 impl LastDay {
     /// Returns true if the day is over.
-    pub const fn is_over(&self, now: i64) -> bool {
-        now >= self.ends
+    pub fn is_over(&self, now: i64) -> bool {
+        now >= self.0.and_time(NaiveTime::MIN).and_utc().timestamp() + DAY_SECONDS
     }
 
     /// Returns true if the day is over within two weeks.
-    pub const fn is_near(&self, now: i64) -> bool {
-        self.is_over(now + 14 * 86_400)
+    pub fn is_near(&self, now: i64) -> bool {
+        self.is_over(now + 14 * DAY_SECONDS)
     }
 }
 
@@ -96,26 +91,48 @@ impl std::str::FromStr for LastDay {
     type Err = CallersError;
 
     fn from_str(text: &str) -> Result<Self, CallersError> {
-        let wrong = || CallersError::Day(text.to_owned());
-        let parts: Vec<u16> = text.trim().split('-').map_while(|part| part.parse().ok()).collect();
-        let [year, month, day] = parts[..] else { return Err(wrong()) };
-        if year > 9_999 || !(1..=31).contains(&day) {
-            return Err(wrong());
-        }
-        let month_begins =
-            NaiveDate::from_ymd_opt(year.into(), month.into(), 1).ok_or_else(wrong)?;
-        let ends = month_begins + Days::new(day.into());
-        Ok(Self {
-            date: [year, month, day],
-            ends: ends.and_time(NaiveTime::MIN).and_utc().timestamp(),
-            is_mistyped: text.parse::<NaiveDate>().is_err(),
-        })
+        let date = text.trim().parse::<NaiveDate>().ok();
+        let date = date.filter(|date| (0..=9_999).contains(&date.year()));
+        date.map(Self).ok_or_else(|| CallersError::Day(text.to_owned()))
     }
 }
 
 impl fmt::Display for LastDay {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [year, month, day] = self.date;
-        write!(f, "{year:04}-{month:02}-{day:02}")
+        self.0.fmt(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_counts_until_its_last_day_is_over() {
+        let token: CallerToken = format!("{} until 2027-03-01", "0".repeat(64)).parse().unwrap();
+        let day = token.until.unwrap();
+        // 2 March 2027, 00:00
+        let ends = 1_803_945_600;
+        let hour = 3_600;
+        let week = 7 * 24 * hour;
+        assert_eq!([3, 2, 1].map(|weeks| day.is_near(ends - weeks * week)), [false, true, true]);
+        assert_eq!(
+            [ends - hour, ends - 1, ends, ends + hour].map(|now| day.is_over(now)),
+            [false, false, true, true]
+        );
+    }
+
+    #[test]
+    fn a_last_day_is_a_day_of_the_calendar() {
+        for (text, expected) in [
+            ("2027-03-01", Some("2027-03-01")),
+            ("2028-2-29", Some("2028-02-29")),
+            ("2027-02-31", None),
+            ("2027-03-01-soon", None),
+            ("+12027-03-01", None),
+        ] {
+            let day = text.parse::<LastDay>().ok().map(|day| day.to_string());
+            assert_eq!(day.as_deref(), expected, "{text}");
+        }
     }
 }

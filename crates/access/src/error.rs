@@ -27,7 +27,7 @@ pub enum CallersError {
     CertificateWildcard(String),
     /// A name that no certificate has.
     #[error(
-        "{0:?} is no name of a certificate: write a host name or a URI, such as spiffe://example.org/shop"
+        "{0:?} is neither a host name nor a URI, and only those count in a certificate: write one without a prefix, such as ann.example.org or spiffe://example.org/people/ann"
     )]
     CertificateForm(String),
     /// A token stands in the file itself.
@@ -36,7 +36,7 @@ pub enum CallersError {
     )]
     Digest,
     /// A token's last day is no date.
-    #[error("{0:?} is no day: write `DIGEST until 2027-03-01`")]
+    #[error("{0:?} is no day of the calendar: write `DIGEST until 2027-03-01`")]
     Day(String),
     /// A caller has no way to prove its name.
     #[error("{0} has neither tokens nor certificates, so nobody can be this caller")]

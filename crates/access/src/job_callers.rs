@@ -10,6 +10,7 @@ use tracing::warn;
 
 use crate::caller_list::{CallerList, NamedCaller};
 use crate::caller_token::TokenDigest;
+use crate::certificate_pattern::CertificatePattern;
 use crate::error::CallersError;
 use crate::rights::{Need, Right};
 
@@ -25,12 +26,10 @@ pub fn job_callers_message(
 ) -> pb::JobCallers {
     let (allowed, others): (Vec<_>, Vec<_>) =
         callers.all().partition(|caller| caller.allows(Need::Call(job.as_str())));
-    let names = allowed.iter().flat_map(|caller| &caller.certificates);
-    let domains: BTreeSet<_> =
-        names.filter_map(|name| Some(name.strip_prefix("*.")?.to_ascii_lowercase())).collect();
-    let is_covered = |name: &&String| {
-        let domain = name.split_once('.').map(|(_, domain)| domain.to_ascii_lowercase());
-        domain.is_some_and(|domain| domains.contains(&domain))
+    let patterns = allowed.iter().flat_map(|caller| &caller.certificates);
+    let rules: BTreeSet<_> = patterns.map(CertificatePattern::rule).collect();
+    let is_covered = |pattern: &&CertificatePattern| {
+        pattern.rule().wildcard().is_some_and(|wildcard| rules.contains(&wildcard))
     };
     let known: BTreeSet<_> =
         callers.all().flat_map(|caller| &caller.tokens).map(|token| token.digest).collect();
@@ -43,13 +42,18 @@ pub fn job_callers_message(
     let allowed = allowed.into_iter().map(|caller| pb::JobCaller {
         name: caller.name.clone(),
         tokens: caller.tokens.iter().map(ToString::to_string).collect(),
-        certificates: caller.certificates.clone(),
+        certificates: caller.certificates.iter().map(ToString::to_string).collect(),
         may_call: true,
     });
     let others = others.into_iter().map(|caller| pb::JobCaller {
         name: caller.name.clone(),
         tokens: vec![],
-        certificates: caller.certificates.iter().filter(is_covered).cloned().collect(),
+        certificates: caller
+            .certificates
+            .iter()
+            .filter(is_covered)
+            .map(ToString::to_string)
+            .collect(),
         may_call: false,
     });
     let others = others.filter(|caller| !caller.certificates.is_empty());
@@ -66,7 +70,7 @@ pub fn job_callers(message: pb::JobCallers, job: &JobName) -> Option<CallerList>
         let name = caller.name.clone();
         let added = named_caller(caller, job).and_then(|caller| callers.add(Arc::new(caller)));
         if let Err(error) = added {
-            warn!(%job, caller = name, %error, "This task cannot admit a caller of its job: update the task");
+            warn!(%job, caller = name, %error, "This task cannot admit a caller of its job: correct the access file, or update the task");
         }
     }
     Some(callers)
@@ -76,7 +80,11 @@ fn named_caller(caller: pb::JobCaller, job: &JobName) -> Result<NamedCaller, Cal
     let may_call = || -> Result<Right, _> { format!("call {job}").parse() };
     Ok(NamedCaller {
         name: caller.name,
-        certificates: caller.certificates,
+        certificates: caller
+            .certificates
+            .iter()
+            .map(|name| name.parse())
+            .collect::<Result<_, _>>()?,
         tokens: caller.tokens.iter().map(|token| token.parse()).collect::<Result<_, _>>()?,
         may: caller.may_call.then(may_call).transpose()?.into_iter().collect(),
     })
@@ -99,7 +107,7 @@ mod tests {
         ];
         let all = CallerList::new(rows.map(|(name, tokens, certificates, may)| NamedCaller {
             name: name.to_owned(),
-            certificates: certificates.into_iter().map(ToOwned::to_owned).collect(),
+            certificates: certificates.iter().map(|name| name.parse().unwrap()).collect(),
             tokens: tokens.iter().map(|token| token.parse().unwrap()).collect(),
             may: vec![may.parse().unwrap()],
         }));

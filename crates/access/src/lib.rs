@@ -10,6 +10,7 @@ pub mod cross_site;
 pub mod error;
 pub mod rights;
 pub mod caller_token;
+pub mod certificate_pattern;
 pub mod caller_list;
 pub mod caller;
 pub mod job_callers;

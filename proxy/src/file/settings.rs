@@ -41,11 +41,6 @@ pub struct ProxyFile {
     folder: PathBuf,
     /// The texts that the configuration names by URL.
     pub(crate) remote: Arc<RemoteTexts>,
-    /// Likely mistakes in the file. Older versions accepted them, so the proxy starts with them and
-    /// only warns.
-    warnings: Vec<UserError>,
-    /// True if there is a file and it has nothing but comments.
-    pub(crate) is_empty: bool,
 }
 
 /// The merged settings from flags, environment variables, file and documents.
@@ -53,30 +48,17 @@ pub struct ProxySettings {
     pub(crate) args: ProxyArgs,
     /// The files and documents that the file names.
     pub(crate) texts: NamedTexts,
-    warnings: Vec<UserError>,
-    /// True if there is a file and it has nothing but comments.
-    pub(crate) is_file_empty: bool,
+    /// The fields without a value in the documents. A stored document has to open, so they are no
+    /// errors as in the file.
+    document_warnings: Vec<UserError>,
 }
 
 impl ProxyFile {
     /// Reads the file, if there is one. Flags and environment variables override it.
     pub fn read(mut args: ProxyArgs) -> Result<Self, UserError> {
         let name = args.config.clone();
-        let mut warnings = Vec::new();
-        let mut is_empty = false;
         if let Some(path) = &name {
-            let text = yaml_file::read_text(path)?;
-            let read =
-                yaml_file::parse_with_warnings::<ProxyArgs>(&text, &path.display().to_string())?;
-            let from_file = read.value;
-            warnings = read.warnings;
-            is_empty = read.is_empty;
-            if is_empty {
-                let empty = UserError::new("the file is empty")
-                    .because("so only flags and defaults apply")
-                    .try_this("add routes to it, or start the proxy without --config");
-                warnings.push(empty.at(path.display()));
-            }
+            let from_file = read_options(path)?;
             overlay!(
                 args, from_file;
                 listen, admin, job, key, new_key, assigners, watch_peers, watch_listen, region, gateways, cache, workers,
@@ -92,22 +74,23 @@ impl ProxyFile {
         let remote = RemoteTexts::new(documents.map_or(TextStorage::Disabled, |documents| {
             TextStorage::Folder(folder.join(&documents.cache).with_added_extension("texts"))
         }));
-        Ok(Self { args, folder: folder.to_owned(), remote, warnings, is_empty })
+        Ok(Self { args, folder: folder.to_owned(), remote })
     }
 }
 
 impl ProxySettings {
     /// Adds the included documents to the options of a file.
     pub fn new(file: &ProxyFile, documents: &Arc<Documents>) -> Result<Self, UserError> {
-        let ProxyFile { mut args, folder, remote, mut warnings, is_empty } = file.clone();
+        let ProxyFile { mut args, folder, remote } = file.clone();
         let section = args.sections.documents.clone();
-        if let Some(section) = &section {
-            warnings.extend(section.add_to(&mut args.sections, documents)?);
-        }
+        let document_warnings = match &section {
+            Some(section) => section.add_to(&mut args.sections, documents)?,
+            None => Vec::new(),
+        };
         check_conflicts(&args)?;
         let documents = section.map(|_| Arc::clone(documents));
         let texts = NamedTexts { folder, documents, remote };
-        Ok(Self { args, texts, warnings, is_file_empty: is_empty })
+        Ok(Self { args, texts, document_warnings })
     }
 
     /// Reads a file for inspection. Its documents are the files in a folder. Call this within a
@@ -131,10 +114,11 @@ impl ProxySettings {
         Ok(settings)
     }
 
-    /// Returns the likely mistakes in the file and its documents.
+    /// Returns the likely mistakes in the documents, and the jobs without a route. Such a job is no
+    /// error, because its route may come with a document, and the chart adds each gate's job.
     pub fn warnings(&self) -> Vec<UserError> {
-        let mut warnings = self.warnings.clone();
-        let FileSections { jobs, routes, listeners, .. } = &self.args.sections;
+        let mut warnings = self.document_warnings.clone();
+        let FileSections { jobs, routes, .. } = &self.args.sections;
         let known = self.job_names();
         for (Text(job), own) in jobs.iter().filter(|(Text(job), _)| !known.contains(job)) {
             let failure = UserError::new(format!("jobs: no route leads to a job {job}"))
@@ -145,11 +129,8 @@ impl ProxySettings {
             warnings.push(suggest(failure, job.as_str(), known, Some(hint)));
         }
         for route in routes.iter().flatten() {
-            warnings.extend(route.value.warning().map(|failure| failure.at(route.position())));
-        }
-        for listener in listeners.iter().flatten() {
             warnings
-                .extend(listener.value.warning().map(|failure| failure.at(listener.position())));
+                .extend(route.value.check_path().err().map(|failure| failure.at(route.position())));
         }
         warnings
     }
@@ -266,6 +247,23 @@ impl ProxySettings {
         let shield = shield.iter().flat_map(ShieldSection::texts);
         scripts.map(|script| script.value.as_path()).chain(auth).chain(shield)
     }
+}
+
+/// Reads the options in a file. Likely mistakes are errors.
+fn read_options(path: &Path) -> Result<ProxyArgs, UserError> {
+    let text = yaml_file::read_text(path)?;
+    let parsed = yaml_file::parse_with_warnings::<ProxyArgs>(&text, &path.display().to_string())?;
+    if parsed.is_empty {
+        return Err(UserError::new("the file is empty")
+            .because("it may have been emptied by accident")
+            .try_this("add routes to it, or start the proxy without --config")
+            .at(path.display()));
+    }
+    let options = parsed.deny_warnings()?;
+    for route in options.sections.routes.iter().flatten() {
+        route.value.check_path().map_err(|failure| failure.at(route.position()))?;
+    }
+    Ok(options)
 }
 
 /// Refuses settings that contradict each other about the listeners or the routes.

@@ -138,11 +138,6 @@ impl ConfigReload {
         self.watched.mark_read();
         let mut file = ProxyFile::read(self.args.clone())?;
         file.remote = Arc::clone(&self.file.remote);
-        if file.is_empty && !self.started.is_file_empty {
-            return Err(UserError::new("the file is empty")
-                .because("it may have been emptied by accident")
-                .try_this("to use only flags, restart the proxy without --config"));
-        }
         Ok(file)
     }
 }

@@ -114,37 +114,46 @@ async fn a_session_cookie_is_the_key_unless_the_route_has_another() {
     assert!(fault(pool).await.unwrap().contains("but pools have no keys"));
 }
 
-/// The proxy still accepts the mistakes that older versions accepted, and warns about them.
 #[tokio::test]
-async fn what_is_most_likely_not_meant_so_is_a_slip() {
-    let warnings = |yaml: &str| {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("proxy.yaml");
-        std::fs::write(&path, yaml).unwrap();
-        let warnings = ProxySettings::of_file(path, None).unwrap().warnings();
-        warnings.iter().map(UserError::line).collect::<Vec<String>>().join("\n")
-    };
+async fn a_likely_mistake_in_the_file_is_an_error() {
     for (yaml, expected) in [
         ("# routes: []\n", "proxy.yaml: the file is empty"),
         ("routes:\n  - job: kv\n    host:\n", "proxy.yaml:3:9: host: there is no value"),
-        (
-            "routes: [{job: kv}]\njobs:\n  kw: {protocol: http2}\n",
-            "proxy.yaml:3:7: jobs: no route leads to a job kw: so its settings have no effect; did you mean \"kv\"?",
-        ),
         ("routes:\n  - {job: kv, path: '/carts/{id}'}\n", "write '/carts/*' to match everything"),
-        (
-            "listeners: [{address: 'unix:/run/p.sock', mode: 432}]\n",
-            "the socket's owner cannot use it; did you mean '0660'?",
-        ),
+        ("listeners: [{address: 'unix:/run/p.sock', mode: 432}]\n", "did you mean '0660'?"),
     ] {
-        let warnings = warnings(yaml);
-        assert!(warnings.contains(expected) && warnings.lines().count() == 1, "{yaml}\n{warnings}");
-        assert!(fault(yaml).await.is_none(), "a proxy starts with it");
+        let failure = fault(yaml).await.unwrap();
+        assert!(failure.contains(expected), "{yaml}\n{failure}");
     }
     for mode in ["640", "0640", "'0640'", "'0600'"] {
         let yaml = format!("listeners: [{{address: 'unix:/run/p.sock', mode: {mode}}}]\n");
-        assert_eq!(warnings(&yaml), "", "{mode}");
+        assert_eq!(fault(&yaml).await, None, "{mode}");
     }
+}
+
+#[tokio::test]
+async fn a_likely_mistake_in_a_stored_document_and_a_job_without_a_route_only_warn() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("proxy.yaml");
+    let file = "documents: {include: ['kv*'], cache: cache}\njobs:\n  kw: {protocol: http2}\n";
+    std::fs::write(&path, file).unwrap();
+    let documents = folder.path().join("documents");
+    std::fs::create_dir(&documents).unwrap();
+    let document = "routes:\n  - job: kv\n    path: '/carts/{id}'\n    host:\n";
+    std::fs::write(documents.join("kv.yaml"), document).unwrap();
+
+    let settings = ProxySettings::of_file(path, Some(&documents)).unwrap();
+    let warnings: Vec<String> = settings.warnings().iter().map(UserError::line).collect();
+    let expected = [
+        "kv.yaml:4:9: host: there is no value",
+        "no route leads to a job kw: so its settings have no effect; did you mean \"kv\"?",
+        "write '/carts/*' to match everything",
+    ];
+    assert_eq!(warnings.len(), expected.len(), "{warnings:?}");
+    for (warning, expected) in warnings.iter().zip(expected) {
+        assert!(warning.contains(expected), "{warning}");
+    }
+    assert!(settings.build().is_ok());
 }
 
 #[tokio::test]

@@ -8,7 +8,6 @@
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
 use std::marker::PhantomData;
-use std::path::Path;
 use std::rc::Rc;
 use std::{fmt, iter, slice};
 
@@ -279,14 +278,10 @@ fn empty_field() -> FileProblem {
         .try_this("give it a value, or remove the line")
 }
 
-/// Replaces `~` at the start of a path with the user's home folder, as a shell does. If a folder
-/// named `~` has this path, the path stays.
+/// Replaces `~` at the start of a path with the user's home folder, as a shell does.
 fn expand_home(text: &str) -> Cow<'_, str> {
     let Some(rest) = text.strip_prefix("~/") else { return Cow::Borrowed(text) };
     let Some(home) = std::env::home_dir() else { return Cow::Borrowed(text) };
-    if Path::new(text).exists() {
-        return Cow::Borrowed(text);
-    }
     home.join(rest).to_str().map_or(Cow::Borrowed(text), |path| Cow::Owned(path.to_owned()))
 }
 

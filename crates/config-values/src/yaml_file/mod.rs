@@ -4,8 +4,8 @@
 //! `text_encoding` decodes the text, `yaml_tree` parses it into values with positions,
 //! `deserializer` reads the values, and `problem` has the errors.
 //!
-//! Each version accepts all files that an older one accepted. If a value is most likely a mistake,
-//! servers only warn at their start, but `proxy check` fails.
+//! A field without a value is most likely a mistake, and gives a warning. The readers of files that
+//! decide about access make it an error, with `ParsedFile::deny_warnings`.
 
 mod text_encoding;
 pub mod problem;
@@ -32,6 +32,13 @@ pub struct ParsedFile<T> {
     pub warnings: Vec<UserError>,
     /// True if the file has nothing but comments.
     pub is_empty: bool,
+}
+
+impl<T> ParsedFile<T> {
+    /// Returns the value, or the first warning as an error.
+    pub fn deny_warnings(self) -> Result<T, UserError> {
+        self.warnings.into_iter().next().map_or(Ok(self.value), Err)
+    }
 }
 
 /// Reads a file, and logs its warnings.

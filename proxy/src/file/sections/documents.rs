@@ -210,7 +210,7 @@ pub fn check_document(name: &DocumentName, text: &str) -> Result<(), UserError> 
         Some((_, "yaml" | "yml")) => {
             let read = yaml_file::parse_with_warnings::<IncludedSections>(text, name.as_str())?;
             read.value.check()?;
-            read.warnings.into_iter().next().map_or(Ok(()), Err)
+            read.deny_warnings().map(drop)
         }
         Some((_, "lua")) => ScriptConfig { name: name.as_str().into(), text: text.into() }
             .check()

@@ -6,7 +6,6 @@ use std::str::FromStr;
 use mandoline_config_values::read_from_text;
 use mandoline_config_values::text::from_text;
 use mandoline_config_values::text_form::TextForm;
-use mandoline_core::model::user_error::UserError;
 use serde::Deserialize;
 
 use crate::config::listener::{
@@ -85,7 +84,7 @@ struct FileMode(u32);
 read_from_text!(FileMode);
 
 impl TextForm for FileMode {
-    const PATTERN: Option<&str> = Some(r"^0?[0-7]{3}$");
+    const PATTERN: Option<&str> = Some(r"^0?[67][0-7]{2}$");
 }
 
 impl FromStr for FileMode {
@@ -95,31 +94,28 @@ impl FromStr for FileMode {
         let digits = text.strip_prefix('0').unwrap_or(text);
         let is_octal = digits.len() == 3 && digits.bytes().all(|b| (b'0'..=b'7').contains(&b));
         match u32::from_str_radix(digits, 8) {
-            Ok(mode) if is_octal => Ok(Self(mode)),
+            Ok(mode) if is_octal && owner_may_use(mode) => Ok(Self(mode)),
+            Ok(_) if is_octal => Err(locked_out(digits)),
             _ => Err(format!("{text:?} is no file mode: give octal digits, such as '0660'")),
         }
     }
 }
 
-impl ListenerSection {
-    /// Warns if the mode locks the owner out. Most likely, a program wrote the octal mode as a
-    /// decimal number.
-    pub(crate) fn warning(&self) -> Option<UserError> {
-        let FileMode(mode) = self.mode?;
-        if mode & 0o600 == 0o600 {
-            return None;
-        }
-        let failure =
-            UserError::new(format!("mode: with {mode:o}, the socket's owner cannot use it"));
-        let as_decimal = format!("{mode:o}").parse().unwrap_or_default();
-        let meant = Some(as_decimal)
-            .filter(|as_decimal: &u32| as_decimal & 0o600 == 0o600 && *as_decimal <= 0o777);
-        Some(match meant {
-            Some(meant) => failure.try_this(format!("did you mean '{meant:04o}'?")),
-            None => failure.try_this("set a mode such as '0660'"),
-        })
-    }
+const fn owner_may_use(mode: u32) -> bool {
+    mode & 0o600 == 0o600
+}
 
+/// Returns the error for a mode that locks the owner out. Most likely, a program wrote the octal
+/// mode as a decimal number.
+fn locked_out(digits: &str) -> String {
+    let hint = match digits.parse::<u32>() {
+        Ok(meant @ ..=0o777) if owner_may_use(meant) => format!("did you mean '{meant:04o}'?"),
+        _ => "give a mode such as '0660'".to_owned(),
+    };
+    format!("with {digits}, the socket's owner cannot use it: {hint}")
+}
+
+impl ListenerSection {
     /// Returns the listener. Relative paths start at the folder `base_dir`.
     pub(crate) fn listener(&self, base_dir: &Path) -> ListenerConfig {
         let mut listener = ListenerConfig::new(self.address.clone());
