@@ -81,7 +81,7 @@ impl VerifiedHeaders {
     }
 }
 
-/// The hook's marker is among them, because a gate of 0.1.0 would pass it on to its server.
+/// The hook's marker is among them, because a server takes it as proof that its gate calls.
 static ALWAYS: [HeaderName; 6] = [SUBJECT, AUTH, ASSERTION, NEW_KEY, NEW_KEY_SEED, HOOK_MARKER];
 
 const fn length_bit(name: &str) -> u64 {

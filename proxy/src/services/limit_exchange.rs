@@ -1,8 +1,8 @@
 //! Borrows requests and slots of limits from other proxies, and lends them.
 //!
-//! A proxy counts for itself as long as it has no assignment of the proxies' job: if it started
-//! while the assigners are down, or if they are too old to create that job. If proxies cannot reach
-//! each other, each allows its fair share, and the owner of a client allows the whole limit.
+//! A proxy counts for itself as long as it has no assignment of the proxies' job, as after a start
+//! while the assigners are down. If proxies cannot reach each other, each allows its fair share,
+//! and the owner of a client allows the whole limit.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -289,9 +289,7 @@ fn deliver_answers(
                 }
             }
             LimitQuery::Slots(query, sender) => {
-                // An owner of an earlier version returns no slots. Then each proxy
-                // counts for itself, and gets all slots that it wants.
-                let lent = slots.next().copied().unwrap_or(query.question.wanted);
+                let Some(&lent) = slots.next() else { continue };
                 if let Some(tables) = tables.upgrade() {
                     tables.note_slots(query, lent);
                 }

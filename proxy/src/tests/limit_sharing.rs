@@ -8,14 +8,12 @@ use std::time::Duration;
 use mandoline::slicelet::Slicelet;
 use mandoline_core::model::task::SessionId;
 use mandoline_distributor::connect::Connector;
-use mandoline_proto::pb;
 use mandoline_proto::pb::limits_server::{Limits, LimitsServer};
 use mandoline_shield::slot_table::SlotState;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::Server;
-use tonic::{Request, Response, Status};
 
 use super::harness::{Backend, build_assignment, until};
 use crate::limits::tables::{Borrowed, LimitTables, OwnerQuestion, Wanted};
@@ -91,32 +89,6 @@ async fn a_client_that_leaves_while_its_proxy_asks_keeps_no_slot() {
         assert!(timeout(Duration::ZERO, &mut asking).await.is_err());
     }
     assert!(pass(&owner, 1).await);
-}
-
-/// A proxy that does not know this kind of limit.
-struct EarlierVersion;
-
-#[tonic::async_trait]
-impl Limits for EarlierVersion {
-    async fn lend(
-        &self,
-        request: Request<pb::LendRequest>,
-    ) -> Result<Response<pb::LendReply>, Status> {
-        assert_eq!(request.into_inner().questions, []);
-        Ok(Response::new(pb::LendReply::default()))
-    }
-}
-
-#[tokio::test]
-async fn beside_a_proxy_of_an_earlier_version_each_counts_for_itself() {
-    let proxy = beside(serve(EarlierVersion).await);
-    assert!(pass(&proxy, 2).await && pass(&proxy, 2).await);
-    assert!(!pass(&proxy, 2).await);
-    proxy.give_back_slot(ID);
-    assert!(pass(&proxy, 2).await);
-    proxy.give_back_slot(ID);
-    proxy.give_back_slot(ID);
-    until("the proxy to have nothing more to say", || proxy.slots.is_empty()).await;
 }
 
 #[tokio::test]
