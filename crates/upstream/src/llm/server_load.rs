@@ -4,8 +4,12 @@
 //! vLLM sends that header only if the request has `endpoint-load-metrics-format: TEXT`, which a
 //! route can add. TensorRT-LLM has its page at `/prometheus/metrics`.
 
+use std::ops::Range;
+use std::{fmt, iter};
+
 use mandoline_core::model::task::Address;
 use mandoline_llm::server_state::ServerLoad;
+use prometheus_parse::{Sample, Scrape, Value};
 
 use crate::http_client::{ServiceUrl, http_get};
 use crate::tls::UpstreamTls;
@@ -36,7 +40,7 @@ impl MetricsPage {
             self.path = "/prometheus/metrics";
             page = fetch(server, self.path, tls).await?;
         }
-        from_page(&page)
+        from_page(&page).map_err(|error| error.to_string())
     }
 }
 
@@ -47,112 +51,153 @@ async fn fetch(server: &Address, path: &str, tls: Option<&UpstreamTls>) -> Resul
     Ok(String::from_utf8_lossy(&page).into_owned())
 }
 
+/// A reason why a page or a header does not give the load.
+#[derive(Clone, Copy, Debug, PartialEq, thiserror::Error)]
+pub enum LoadError {
+    /// The line or the value of a metric is malformed.
+    #[error("it has no readable number for {0}")]
+    Malformed(Metric),
+    /// A count is negative, too large, or not finite.
+    #[error("it says {1} for {0}")]
+    OutOfRange(Metric, f64),
+    /// No metric is known.
+    #[error("it has no metrics of vLLM, SGLang, TensorRT-LLM or llama.cpp")]
+    NoMetrics,
+}
+
+/// A metric that the load consists of. Each kind of server has its own name for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Metric {
+    /// The requests in the queue.
+    Waiting,
+    /// The requests that the server works on.
+    Running,
+    /// The tokens in one block of the cache.
+    BlockTokens,
+    /// The blocks of the cache.
+    Blocks,
+    /// Both numbers of the cache, as labels.
+    CacheConfig,
+}
+
+impl Metric {
+    /// Finds a metric by its name without the server's prefix.
+    fn named(name: &str) -> Option<Self> {
+        Some(match name {
+            "num_requests_waiting" | "num_queue_reqs" | "requests_deferred" => Self::Waiting,
+            "num_requests_running" | "num_running_reqs" | "requests_processing" => Self::Running,
+            "kv_cache_tokens_per_block" | "page_size" => Self::BlockTokens,
+            "kv_cache_max_blocks" | "num_pages" => Self::Blocks,
+            "cache_config_info" => Self::CacheConfig,
+            _ => return None,
+        })
+    }
+
+    /// Finds the metric that a line of a page begins with.
+    fn of_line(line: &str) -> Option<Self> {
+        let rest = PREFIXES.iter().find_map(|prefix| line.strip_prefix(prefix))?;
+        Self::named(rest.strip_prefix([':', '_'])?.split(['{', ' ']).next()?)
+    }
+}
+
+impl fmt::Display for Metric {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Waiting => "waiting requests",
+            Self::Running => "running requests",
+            Self::BlockTokens | Self::Blocks | Self::CacheConfig => "the size of its cache",
+        })
+    }
+}
+
 /// Reads a page in the text format of Prometheus. Servers with several engines have a line for
 /// each.
-pub fn from_page(page: &str) -> Result<ServerLoad, String> {
-    let mut reading = Reading::default();
-    for line in page.lines() {
-        let Some((name, rest)) = line.find(['{', ' ']).map(|end| line.split_at(end)) else {
-            continue;
+pub fn from_page(page: &str) -> Result<ServerLoad, LoadError> {
+    let mut report = Report::default();
+    // Only a few of a page's thousand lines matter, so the others are not parsed.
+    for (metric, line) in page.lines().filter_map(|line| Some((Metric::of_line(line)?, line))) {
+        let Some(Sample { labels, value: Value::Untyped(value), .. }) = parse_sample(line) else {
+            return Err(LoadError::Malformed(metric));
         };
-        let Some(name) = PREFIXES.iter().find_map(|it| name.strip_prefix(it)?.get(1..)) else {
-            continue;
-        };
-        let (labels, value) = rest.rsplit_once('}').unwrap_or(("", rest));
         // SGLang writes the total with an empty priority, and then each part of it.
-        if label(labels, "priority").is_some_and(|priority| !priority.is_empty()) {
+        if labels.get("priority").is_some_and(|priority| !priority.is_empty()) {
             continue;
         }
-        let value = value.split_whitespace().next().and_then(|value| value.parse().ok());
-        reading.add(name, value.unwrap_or(f64::NAN));
-        if name == "cache_config_info" {
-            let label = |names: [&str; 2]| {
-                names.into_iter().find_map(|name| label(labels, name)?.parse().ok())
-            };
-            reading.block_tokens = label(["block_size", "page_size"]);
-            reading.blocks = label(["num_gpu_blocks", "num_pages"]);
+        if metric == Metric::CacheConfig {
+            let label = |names: [&str; 2]| names.iter().find_map(|it| labels.get(it)?.parse().ok());
+            report.block_tokens = label(["block_size", "page_size"]);
+            report.blocks = label(["num_gpu_blocks", "num_pages"]);
         }
+        report.add(metric, value)?;
     }
-    reading.load()
+    report.into_load()
+}
+
+fn parse_sample(line: &str) -> Option<Sample> {
+    Scrape::parse(iter::once(Ok(line.to_owned()))).ok()?.samples.pop()
 }
 
 /// Reads the forms `TEXT` and `JSON` of `endpoint-load-metrics`.
-pub fn from_header(value: &str) -> Result<ServerLoad, String> {
-    let mut reading = Reading::default();
-    if let Some(json) = value.strip_prefix("JSON ") {
-        let report: serde_json::Value = serde_json::from_str(json).unwrap_or_default();
-        for (name, value) in report["named_metrics"].as_object().into_iter().flatten() {
-            reading.add(name, value.as_f64().unwrap_or(f64::NAN));
+pub fn from_header(header: &str) -> Result<ServerLoad, LoadError> {
+    let mut report = Report::default();
+    let mut add = |name: &str, value: Option<f64>| match Metric::named(name) {
+        Some(metric) => report.add(metric, value.ok_or(LoadError::Malformed(metric))?),
+        None => Ok(()),
+    };
+    match header.split_once(' ') {
+        Some(("JSON", json)) => {
+            let json: serde_json::Value = serde_json::from_str(json).unwrap_or_default();
+            for (name, value) in json["named_metrics"].as_object().into_iter().flatten() {
+                add(name, value.as_f64())?;
+            }
         }
-    }
-    for entry in value.strip_prefix("TEXT ").unwrap_or_default().split(',') {
-        let named = entry.trim().strip_prefix("named_metrics.");
-        if let Some((name, value)) = named.and_then(|entry| entry.split_once(['=', ':'])) {
-            reading.add(name, value.trim().parse().unwrap_or(f64::NAN));
+        Some(("TEXT", entries)) => {
+            let named =
+                entries.split(',').filter_map(|it| it.trim().strip_prefix("named_metrics."));
+            for (name, value) in named.filter_map(|entry| entry.split_once(['=', ':'])) {
+                add(name, value.trim().parse().ok())?;
+            }
         }
+        _ => {}
     }
-    reading.load()
+    report.into_load()
 }
 
-/// The numbers of one report, not checked yet.
+/// The metrics of one page or header.
 #[derive(Default)]
-struct Reading {
-    waiting: Option<f64>,
-    running: Option<f64>,
+struct Report {
+    waiting: Option<u64>,
+    running: Option<u64>,
     block_tokens: Option<f64>,
     blocks: Option<f64>,
 }
 
-impl Reading {
-    /// Adds a metric by its name without the prefix.
-    fn add(&mut self, name: &str, value: f64) {
-        match name {
-            "num_requests_waiting" | "num_queue_reqs" | "requests_deferred" => {
-                *self.waiting.get_or_insert(0.0) += value;
-            }
-            "num_requests_running" | "num_running_reqs" | "requests_processing" => {
-                *self.running.get_or_insert(0.0) += value;
-            }
-            "kv_cache_tokens_per_block" | "page_size" => self.block_tokens = Some(value),
-            "kv_cache_max_blocks" | "num_pages" => self.blocks = Some(value),
-            _ => {}
+impl Report {
+    /// Adds the value of one engine.
+    fn add(&mut self, metric: Metric, value: f64) -> Result<(), LoadError> {
+        let sum = |before: Option<u64>| {
+            let sum = before.unwrap_or(0) as f64 + value;
+            let is_possible = value >= 0.0 && sum <= REQUESTS_MAX;
+            is_possible.then_some(sum as u64).ok_or(LoadError::OutOfRange(metric, sum))
+        };
+        match metric {
+            Metric::Waiting => self.waiting = Some(sum(self.waiting)?),
+            Metric::Running => self.running = Some(sum(self.running)?),
+            Metric::BlockTokens => self.block_tokens = Some(value),
+            Metric::Blocks => self.blocks = Some(value),
+            // Its value is always 1.
+            Metric::CacheConfig => {}
         }
+        Ok(())
     }
 
-    fn load(&self) -> Result<ServerLoad, String> {
-        let count = |what: &str, value: Option<f64>| match value {
-            Some(value) if !(0.0..=REQUESTS_MAX).contains(&value) => {
-                Err(format!("it says {value} for {what}"))
-            }
-            value => Ok(value.map(|value| value as u64)),
-        };
-        let size = self.block_tokens.zip(self.blocks).map(|(tokens, blocks)| tokens * blocks);
-        let load = ServerLoad {
-            waiting: count("waiting requests", self.waiting)?,
-            running: count("running requests", self.running)?,
-            cache_tokens: size.filter(|size| (1e3..1e11).contains(size)).map(|size| size as u64),
-        };
-        if load == ServerLoad::default() {
-            return Err("it has no metrics of vLLM, SGLang, TensorRT-LLM or llama.cpp".to_owned());
-        }
-        Ok(load)
-    }
-}
-
-/// Returns the value of a label. The value of another label may look like a list of labels.
-fn label(labels: &str, name: &str) -> Option<String> {
-    if !labels.contains(name) {
-        return None;
-    }
-    let unescaped = labels.replace(r"\\", "").replace("\\\"", "");
-    // Between the remaining quotes, names and values alternate.
-    let mut parts = unescaped.split('"');
-    loop {
-        let before = parts.next()?;
-        let value = parts.next()?;
-        if before.trim_matches(['{', ',', '=', ' ']) == name {
-            return Some(value.to_owned());
-        }
+    fn into_load(self) -> Result<ServerLoad, LoadError> {
+        let Self { waiting, running, block_tokens, blocks } = self;
+        // The router can do without the size of the cache, so an absurd one is only ignored.
+        let size = block_tokens.zip(blocks).map(|(tokens, blocks)| tokens * blocks);
+        let cache_tokens = size.filter(|size| CACHE_TOKENS.contains(size)).map(|size| size as u64);
+        let load = ServerLoad { waiting, running, cache_tokens };
+        if load == ServerLoad::default() { Err(LoadError::NoMetrics) } else { Ok(load) }
     }
 }
 
@@ -162,6 +207,8 @@ const PREFIXES: [&str; 4] = ["vllm", "sglang", "trtllm", "llamacpp"];
 const PAGE_BYTES: usize = 2 << 20;
 /// No server holds more connections.
 const REQUESTS_MAX: f64 = 100_000.0;
+/// A smaller cache holds no prompt, and a larger one fits into no server.
+const CACHE_TOKENS: Range<f64> = 1e3..1e11;
 
 #[cfg(test)]
 mod tests {
@@ -218,9 +265,14 @@ vllm:cache_config_info{model=",block_size=\"2\"\\",mamba_block_size="4",block_si
             ("vllm:num_requests_waiting NaN", "it says NaN for waiting requests"),
             ("vllm:num_requests_running -1", "it says -1 for running requests"),
             ("vllm:num_requests_running +Inf", "it says inf for running requests"),
+            ("vllm:num_requests_waiting many", "it has no readable number for waiting requests"),
+            (
+                "vllm:num_requests_waiting{a=\"b} 1",
+                "it has no readable number for waiting requests",
+            ),
             ("<html>", "it has no metrics of vLLM, SGLang, TensorRT-LLM or llama.cpp"),
         ] {
-            assert_eq!(from_page(page), Err(expected_error.to_owned()));
+            assert_eq!(from_page(page).unwrap_err().to_string(), expected_error);
         }
     }
 }
