@@ -111,8 +111,8 @@ pub async fn run(args: AgentArgs) -> Result<ExitCode, UserError> {
     }
 
     match processes {
-        Processes::External(servers) => run_beside(agent, list, servers).await,
-        Processes::Child(server) => run_child(agent, list, server, &stop_notice).await,
+        Processes::External(servers) => Box::pin(run_beside(agent, list, servers)).await,
+        Processes::Child(server) => Box::pin(run_child(agent, list, server, &stop_notice)).await,
     }
 }
 

@@ -175,7 +175,7 @@ impl AgentArgs {
     }
 
     fn to_config(&self, service: Option<&Service>) -> Result<AgentConfig, UserError> {
-        let job = self.job.as_ref().or_else(|| service.map(|service| &service.job.name));
+        let job = self.job.as_ref().or_else(|| Some(&service?.job.name));
         let is_grpc = self.servers.server.as_ref().is_some_and(|server| server.grpc);
         Ok(AgentConfig {
             job: job.expect("clap requires a job or a service file").clone(),
