@@ -8,7 +8,6 @@
 //! With a `gate`, requests do pass through it. It then holds the lease for its server, and counts
 //! its load.
 
-mod problems;
 mod local_address;
 mod ip_family;
 mod server_entry;

@@ -11,6 +11,7 @@ use mandoline_cli_support::status_output::similar_job;
 use mandoline_core::model::name::{JobName, TaskName};
 use mandoline_core::model::spec::Consistency;
 use mandoline_core::model::user_error::UserError;
+use mandoline_plumbing::problem_log::ProblemLog;
 use mandoline_proto::pb;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -20,7 +21,6 @@ use tracing::{debug, warn};
 
 use crate::context::AgentContext;
 use crate::gate::Gate;
-use crate::problems::is_new;
 use crate::registrar::{exclusive_job_error, keep_registered};
 use crate::server_entry::ServerEntry;
 use crate::server_list::ServerSource;
@@ -62,7 +62,7 @@ pub(crate) async fn register_all(
         failures,
         servers: BTreeMap::new(),
         leaving: BTreeMap::new(),
-        last_error: None,
+        last_error: ProblemLog::default(),
     };
     managed.reconcile(entries);
 
@@ -100,7 +100,7 @@ pub(crate) enum TasksAtEnd {
 async fn wait_for_job(agent: &AgentContext) -> Result<(), UserError> {
     let job = &agent.job;
     let client = agent.client();
-    let mut last_problem = None;
+    let last_problem = ProblemLog::default();
     loop {
         let why = match consistency(job, &client).await {
             Ok(Some(consistency)) => return check_job(agent, consistency),
@@ -117,7 +117,7 @@ async fn wait_for_job(agent: &AgentContext) -> Result<(), UserError> {
             }
             Err(failure) => failure.line(),
         };
-        if is_new(&mut last_problem, &why) {
+        if last_problem.is_new(&why) {
             warn!(%job, why, "Agent waits for its job");
         }
         tokio::time::sleep(RETRY_EVERY).await;
@@ -157,7 +157,7 @@ struct ManagedServers {
     /// Servers that are being drained.
     leaving: BTreeMap<TaskName, JoinHandle<()>>,
     /// The last logged error of the list.
-    last_error: Option<String>,
+    last_error: ProblemLog,
 }
 
 struct ManagedServer {
@@ -178,10 +178,10 @@ impl ManagedServers {
         match valid_list {
             Ok(None) => {}
             Ok(Some(entries)) => {
-                self.last_error = None;
+                self.last_error.clear();
                 self.reconcile(entries);
             }
-            Err(problem) if is_new(&mut self.last_error, &problem) => {
+            Err(problem) if self.last_error.is_new(&problem) => {
                 warn!(problem, "Cannot use the list of servers; the tasks stay as they were");
             }
             Err(_) => {}
@@ -284,7 +284,7 @@ mod tests {
                 failures: mpsc::channel(1).0,
                 servers: servers.collect(),
                 leaving: BTreeMap::new(),
-                last_error: None,
+                last_error: ProblemLog::default(),
             };
             managed.reconcile(vec![entries[0].clone()]);
             let stay: Vec<&str> = managed.servers.keys().map(TaskName::as_str).collect();

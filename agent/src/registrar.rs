@@ -16,7 +16,7 @@ use mandoline_cli_support::server_defaults::GRACE;
 use mandoline_config_values::units::HumanDuration;
 use mandoline_core::model::name::JobName;
 use mandoline_core::model::user_error::UserError;
-use mandoline_distributor::log_throttle::LogThrottle;
+use mandoline_plumbing::log_throttle::LogThrottle;
 use mandoline_upstream::health_check::{CheckFailure, HealthCheckSchedule, HealthTracker};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;

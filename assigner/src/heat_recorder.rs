@@ -2,7 +2,7 @@
 //! begins anew.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mandoline_core::balance::heat_map::{HeatColumn, HeatMaps};
@@ -13,6 +13,7 @@ use mandoline_core::model::name::JobName;
 use mandoline_core::model::slice::Slice;
 use mandoline_core::model::spec::Ratio;
 use mandoline_core::model::task::SessionId;
+use mandoline_plumbing::lock::lock;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::leader_loop::{LeaderHandle, TaskMeasurement};
@@ -82,7 +83,7 @@ impl HeatRecorder {
     }
 
     fn lock(&self) -> MutexGuard<'_, Recording> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

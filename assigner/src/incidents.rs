@@ -7,7 +7,7 @@
 //! last reports of ended sessions, which say how much each has lost.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mandoline_core::log::command::{Command, EndReason, LogEntry};
@@ -17,6 +17,7 @@ use mandoline_core::model::origin::WallTime;
 use mandoline_core::model::task::{SessionId, TASKS_MAX, TaskPhase};
 use mandoline_core::model::work_report::{LastReport, Losses, StateAtRisk};
 use mandoline_core::named_enum;
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
 
@@ -249,7 +250,7 @@ impl IncidentLog {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<JobName, JobIncidents>> {
-        self.jobs.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.jobs)
     }
 }
 

@@ -1,12 +1,13 @@
 //! The sessions of tasks on this node. Each session has one connection, the newest.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use mandoline_core::model::generation::Generation;
 use mandoline_core::model::name::JobName;
 use mandoline_core::model::node_id::NodeId;
 use mandoline_core::model::task::SessionId;
+use mandoline_plumbing::lock::lock;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -76,7 +77,7 @@ impl Sessions {
     /// one.
     pub fn grant(&self, job: &JobName, session: SessionId, grant: Grant) {
         if let Some(signals) = self.lock().get(&(job.clone(), session)) {
-            *signals.pending_grant.lock().unwrap_or_else(PoisonError::into_inner) = Some(grant);
+            *lock(&signals.pending_grant) = Some(grant);
             signals.refresh.notify_one();
         }
     }
@@ -102,14 +103,14 @@ impl Sessions {
     }
 
     fn lock(&self) -> MutexGuard<'_, SessionTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 
 impl ConnectionSignals {
     /// Takes the newest grant, unless it was taken before.
     pub fn take_grant(&self) -> Option<Grant> {
-        self.pending_grant.lock().unwrap_or_else(PoisonError::into_inner).take()
+        lock(&self.pending_grant).take()
     }
 }
 

@@ -4,7 +4,7 @@
 //! is gone cannot, so the leader writes its last report to the log.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mandoline_core::leader::caller_reports::{AVOIDED_MAX, CALLERS_MAX};
@@ -16,6 +16,7 @@ use mandoline_core::model::work_report::{
     LastReport, PendingWork, ServerFaults, StateAtRisk, StoreReport, WorkReport,
 };
 use mandoline_core::owner::key_capacity::KeyUsage;
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::pb;
 use tokio::time::Instant;
 
@@ -257,7 +258,7 @@ impl WorkBoard {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<JobName, JobWork>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

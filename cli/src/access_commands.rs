@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use mandoline_access::caller_list::{CallerList, NamedCaller};
 use mandoline_access::caller_token::TokenDigest;
-use mandoline_cli_support::access_file::{check_callers, read_access_file};
+use mandoline_cli_support::access_file::read_access_file;
 use mandoline_cli_support::output::OutputArgs;
 use mandoline_cli_support::text_table::TextTable;
 use mandoline_config_values::text::Text;
@@ -169,7 +169,6 @@ fn cannot_write(path: &Path, error: &std::io::Error) -> UserError {
 
 fn check(args: &CheckArgs) -> Result<(), UserError> {
     let callers = read_access_file(&args.file)?;
-    check_callers(&callers, &args.file)?;
     let mut table = TextTable::new(&["CALLER", "MAY", "PROVED BY"]);
     for caller in callers.all() {
         let rights: Vec<String> = caller.may.iter().map(ToString::to_string).collect();
@@ -192,7 +191,12 @@ fn proofs(caller: &NamedCaller) -> Vec<String> {
         let until = token.until.map_or_else(String::new, |day| format!(" until {day}"));
         format!("token {:.8}..{until}", token.digest.to_string())
     };
-    caller.certificates.iter().cloned().chain(caller.tokens.iter().map(token)).collect()
+    caller
+        .certificates
+        .iter()
+        .map(ToString::to_string)
+        .chain(caller.tokens.iter().map(token))
+        .collect()
 }
 
 fn caller_json(caller: &NamedCaller) -> Value {

@@ -9,12 +9,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::{Command, ExitCode};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
 use clap::Args;
 use mandoline_core::model::user_error::UserError;
+use mandoline_plumbing::lock::lock;
 use mandoline_tests::ports::free_port;
 use mandoline_tests::process::Process;
 use serde_json::{Map, Value, json};
@@ -260,7 +261,7 @@ async fn send_normal_load(args: &OverloadArgs, proxy: SocketAddr) -> ClientOutco
             let mut client = client(number % clients, proxy);
             let since = Instant::now();
             let response = timeout(RESPONSE_TIMEOUT, client.send("GET", "a", &[])).await;
-            let mut outcomes = outcomes.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut outcomes = lock(&outcomes);
             match response {
                 Ok(Ok(response)) if response.status == 200 => {
                     outcomes.latencies.push(since.elapsed());
@@ -270,8 +271,7 @@ async fn send_normal_load(args: &OverloadArgs, proxy: SocketAddr) -> ClientOutco
         });
     }
     in_flight.join_all().await;
-    let mut outcomes =
-        std::mem::take(&mut *outcomes.lock().unwrap_or_else(PoisonError::into_inner));
+    let mut outcomes = std::mem::take(&mut *lock(&outcomes));
     outcomes.latencies.sort_unstable();
     outcomes
 }

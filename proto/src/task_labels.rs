@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use hex::FromHex;
 use mandoline_core::model::abilities::{Abilities, OnMove, PeerTransport, Stickiness, TaskState};
 use mandoline_core::model::exemption::Exemption;
 use mandoline_core::model::request_tls::RequestTls;
@@ -192,13 +193,11 @@ fn parse_digest(text: &str) -> Option<SecretDigest> {
 }
 
 fn pull_key_text(PullKey(key): &PullKey) -> String {
-    key.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(key)
 }
 
 fn parse_pull_key(text: &str) -> Option<PullKey> {
-    let (high, low) = text.split_at_checked(32)?;
-    let half = |digits| u128::from_str_radix(digits, 16).map(u128::to_be_bytes).ok();
-    Some(PullKey([half(high)?, half(low)?].concat().try_into().ok()?))
+    FromHex::from_hex(text).ok().map(PullKey)
 }
 
 fn request_tls_text(tls: &RequestTls) -> String {

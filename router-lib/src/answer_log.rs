@@ -6,9 +6,9 @@
 use std::sync::Mutex;
 
 use mandoline_core::model::answers::{Answer, AnswerSample};
+use mandoline_plumbing::lock::lock;
 
 use crate::counters::{lane, lanes};
-use crate::sync::lock;
 
 /// The answers since the last report.
 pub(crate) struct AnswerLog<const CAPACITY: usize> {

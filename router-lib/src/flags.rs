@@ -25,6 +25,7 @@ use mandoline_distributor::follow_documents::DocumentsSubject;
 use mandoline_distributor::follow_flags::FlagsSubject;
 use mandoline_distributor::follow_subject::SubjectFollower;
 use mandoline_distributor::hub::Hub;
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::pb;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -33,7 +34,6 @@ use crate::disk_cache::{self, load_at_start, save_newest};
 use crate::flags::pause_history::{PauseHistory, wall_millis};
 use crate::flags::standing_reporter::{LeaderVersions, StandingReporter};
 use crate::runtime_thread::spawn_shared;
-use crate::sync::lock;
 
 mod pause_history;
 mod standing_reporter;

@@ -20,6 +20,7 @@ use std::sync::{Arc, Mutex};
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::task::{Address, SessionId, Task};
 use mandoline_distributor::clock::TokioClock;
+use mandoline_plumbing::lock::lock;
 use tracing::{info, warn};
 
 use mandoline_core::model::region::GatewayPicker;
@@ -28,7 +29,6 @@ pub use mandoline_core::model::region::{
 };
 
 use crate::snapshot::{Snapshot, Target};
-use crate::sync::lock;
 
 /// The gateways to other regions. Clones share their knowledge about failures.
 #[derive(Clone)]

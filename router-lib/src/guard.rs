@@ -17,13 +17,13 @@ use mandoline_core::model::key_hash::{KeyText, SliceKey};
 use mandoline_core::model::task::{Address, SessionId};
 use mandoline_core::model::time::Time;
 use mandoline_core::owner::finishing::{Demand, Finisher, WorkId};
+use mandoline_plumbing::lock::lock;
 
 use crate::counters::CostError;
 use crate::guard_count::{CloseReason, GuardCount};
 use crate::owned_slices::OwnedSlices;
 use crate::owned_slices::holdings::Release;
 use crate::owned_slices::view::{OwnershipView, before};
-use crate::sync::lock;
 
 /// The longest timer before the clock is read again. The clock counts suspend, and timers do
 /// not.

@@ -23,12 +23,12 @@ use mandoline_core::model::load::Load;
 use mandoline_core::model::report::HotKey;
 use mandoline_core::model::sketch::{HeavyKey, Sketch};
 use mandoline_core::model::slice::Slice;
+use mandoline_plumbing::lock::lock;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
 use crate::counters::{ONE_UNIT, lane, lanes, per_second};
 use crate::key_texts::KeyTexts;
-use crate::sync::lock;
 
 /// The size of a sketch. It finds each key above a 512th of the load, half the threshold for
 /// reports. So the error of the sketch (at most a 512th) does not decide about a report. It takes

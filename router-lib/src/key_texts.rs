@@ -8,8 +8,7 @@ use std::cell::Cell;
 use std::sync::Mutex;
 
 use mandoline_core::model::key_hash::{KeyText, SliceKey, TEXT_MAX};
-
-use crate::sync::lock;
+use mandoline_plumbing::lock::lock;
 
 /// The slots of the table: four for each key of a report, so that few hot keys collide. 80 KB.
 const SLOTS: usize = 1_024;

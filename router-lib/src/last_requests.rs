@@ -9,8 +9,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use mandoline_core::model::assignment::Assignment;
 use mandoline_core::model::task::{SessionId, TaskPhase};
-
-use crate::sync::lock;
+use mandoline_plumbing::lock::lock;
 
 /// Counts requests to one task. Use one for each thread, so that they share no cache line.
 #[derive(Debug)]

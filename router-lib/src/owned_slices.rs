@@ -19,6 +19,7 @@ use mandoline_core::model::work_report::{PendingWork, WorkReport};
 use mandoline_core::owner::finishing::Demand;
 use mandoline_core::owner::lease::HeldSlice;
 use mandoline_core::session::AfterSession;
+use mandoline_plumbing::lock::lock;
 use tokio::sync::Notify;
 
 use crate::answer_log::AnswerLog;
@@ -29,7 +30,6 @@ use crate::owned_slices::misrouting::Misrouting;
 use crate::owned_slices::pending_holdings::{Announcement, PendingHoldings, StagedAction};
 use crate::owned_slices::view::{OwnershipView, slice_changes};
 use crate::sockets::SocketTable;
-use crate::sync::lock;
 
 pub(crate) mod lease_end;
 pub(crate) mod holdings;

@@ -30,9 +30,8 @@ use mandoline_core::caller::replica_choice::{
 use mandoline_core::model::task::{Capacity, SessionId, Task};
 use mandoline_core::model::time::Time;
 use mandoline_distributor::clock::TokioClock;
+use mandoline_plumbing::lock::lock;
 use tracing::warn;
-
-use crate::sync::lock;
 
 /// The counts of a clerk for all tasks of its job, and the clerk's own zone and region.
 pub(crate) struct TaskHealthTable {

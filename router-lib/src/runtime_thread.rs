@@ -9,12 +9,11 @@ use std::sync::{Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use mandoline_plumbing::lock::lock;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::{JoinError, JoinHandle, spawn_blocking};
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
-
-use crate::sync::lock;
 
 /// The most callbacks of a task at once.
 pub(crate) const CALLBACKS_MAX: usize = 512;

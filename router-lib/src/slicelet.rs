@@ -32,6 +32,7 @@ use mandoline_core::model::generation::Generation;
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::task::{Address, SessionId};
 use mandoline_distributor::connect::Connector;
+use mandoline_plumbing::lock::lock;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -45,7 +46,6 @@ use crate::session::{TaskControl, is_refusal};
 use crate::slicelet::request_tls::{ForwardingTls, RequestPort};
 use crate::sockets::OpenSocket;
 use crate::spill::Utilisation;
-use crate::sync::lock;
 
 mod error;
 pub(crate) mod request_tls;

@@ -17,11 +17,11 @@ use mandoline_core::model::assignment::Assignment;
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::sockets::{SOCKET_COUNTS_MAX, SocketCount, has_moved, session_at};
 use mandoline_core::model::task::{SessionId, Task};
+use mandoline_plumbing::lock::lock;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::counters::ONE_UNIT;
-use crate::sync::lock;
 
 /// An open socket counts one unit in this time. It costs a server memory and a ping, and no more.
 const IDLE_PER_UNIT: Duration = Duration::from_secs(10);

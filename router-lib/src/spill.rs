@@ -18,11 +18,11 @@ use mandoline_core::model::spec::Ratio;
 use mandoline_core::model::task::SessionId;
 use mandoline_core::model::text::parse_digits;
 use mandoline_distributor::clock::TokioClock;
+use mandoline_plumbing::lock::lock;
 use tracing::debug;
 
 use crate::counters::{ONE_UNIT, lane, lanes};
 use crate::snapshot::{NoTask, SendReceipt, Snapshot};
-use crate::sync::lock;
 
 /// The default balancing interval of a job. A window of spill is at most as long, and mostly
 /// shorter.

@@ -18,7 +18,7 @@ use mandoline_core::model::request_tls::alpn_name;
 use mandoline_distributor::certificates::ServerTls;
 use mandoline_distributor::cluster_tls::ClusterTls;
 use mandoline_distributor::connections::{ClientConnection, ConnectionSlot, PortKind, accept};
-use mandoline_distributor::log_throttle::LogThrottle;
+use mandoline_plumbing::log_throttle::LogThrottle;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;

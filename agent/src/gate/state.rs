@@ -8,7 +8,7 @@ use mandoline::key_engine::{KeyCounts, TaskStatus};
 use mandoline_core::model::work_report::ServerFaults;
 use mandoline_core::owner::canary::{Endpoint, RequestId, ResponseLog};
 use mandoline_distributor::clock::TokioClock;
-use mandoline_distributor::log_throttle::LogThrottle;
+use mandoline_plumbing::log_throttle::LogThrottle;
 use tokio_util::sync::CancellationToken;
 
 /// What reloads have made of a server.

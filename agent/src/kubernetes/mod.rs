@@ -1,7 +1,7 @@
 //! The pods of a Kubernetes service, from its EndpointSlices.
 //!
 //! `slice_mirror` keeps a copy of the slices, `pod_tasks` decides which of their pods are tasks,
-//! and `problem_log` tells the operator what is wrong. This file only connects the three.
+//! and `service_log` tells the operator what is wrong. This file only connects the three.
 
 mod endpoint_slice;
 pub(crate) mod service;
@@ -9,7 +9,7 @@ mod slice_watch;
 mod reconnect;
 mod slice_mirror;
 mod pod_tasks;
-mod problem_log;
+mod service_log;
 #[cfg(test)]
 mod tests;
 
@@ -17,8 +17,8 @@ use mandoline_core::model::task::Address;
 use tokio::time::Instant;
 
 use crate::kubernetes::pod_tasks::PodTasks;
-use crate::kubernetes::problem_log::{PodProblem, ProblemLog};
 use crate::kubernetes::service::KubernetesService;
+use crate::kubernetes::service_log::{PodProblem, ServiceLog};
 use crate::kubernetes::slice_mirror::SliceMirror;
 use crate::kubernetes::slice_watch::SliceClient;
 use crate::server_entry::ServerEntry;
@@ -29,14 +29,14 @@ pub(crate) struct ServicePods {
     port: Option<String>,
     slices: SliceMirror,
     tasks: PodTasks,
-    log: ProblemLog,
+    log: ServiceLog,
 }
 
 impl ServicePods {
     pub(crate) fn new(service: KubernetesService, api_server: Address) -> Self {
         let KubernetesService { name, port, account } = service;
         let slices = SliceMirror::new(SliceClient::new(api_server, account, &name));
-        Self { port, slices, tasks: PodTasks::default(), log: ProblemLog::new(name) }
+        Self { port, slices, tasks: PodTasks::default(), log: ServiceLog::new(name) }
     }
 
     /// Waits until the tasks may have changed, and returns them. They do not change while the API

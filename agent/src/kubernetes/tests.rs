@@ -118,9 +118,9 @@ async fn changes_arrive_as_the_server_reports_them() {
     for expected in [&["kv-0"][..], &["kv-0", "kv-1"], &["kv-1"], &["kv-1"]] {
         assert_eq!(names(&pods.poll().await), expected);
     }
-    assert!(pods.log.last_of_pods.take().unwrap().contains("pod without a name has no address"));
+    assert!(pods.log.last_of_pods.last().unwrap().contains("pod without a name has no address"));
     assert_eq!(names(&pods.poll().await), ["kv-1"]);
-    assert_eq!(pods.log.last_of_watch, None);
+    assert_eq!(pods.log.last_of_watch.last(), None);
 }
 
 #[tokio::test]
@@ -157,7 +157,7 @@ async fn a_server_that_misbehaves_takes_no_task_down() {
             assert_eq!(names(&tasks), ["kv-0"]);
             tasks = pods.poll().await;
         }
-        let problem = pods.log.last_of_watch.take().unwrap();
+        let problem = pods.log.last_of_watch.last().unwrap();
         assert!(
             problem.starts_with("service default/kv: ") && problem.contains(expected_error),
             "{problem}"
@@ -195,5 +195,5 @@ async fn a_service_may_have_no_slice_or_a_thousand_pods() {
     assert_eq!(pods.poll().await.len(), 1_000);
     let (mut pods, _account) = follow([list(&[]), MockResponse::KeepOpen(Vec::new())]).await;
     assert!(pods.poll().await.is_empty());
-    assert!(pods.log.last_of_pods.unwrap().starts_with("it does not exist"));
+    assert!(pods.log.last_of_pods.last().unwrap().starts_with("it does not exist"));
 }

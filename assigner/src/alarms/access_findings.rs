@@ -86,7 +86,7 @@ mod tests {
     fn callers(certificate: &str) -> CallerList {
         let nodes = NamedCaller {
             name: "nodes".to_owned(),
-            certificates: vec![certificate.to_owned()],
+            certificates: vec![certificate.parse().unwrap()],
             tokens: vec![],
             may: vec!["peer".parse().unwrap()],
         };

@@ -5,12 +5,13 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mandoline_core::model::assignment::Assignment;
 use mandoline_core::model::name::JobName;
 use mandoline_core::model::task::{SessionId, TaskInfo};
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::pb;
 use tokio::time::Instant;
 
@@ -76,7 +77,7 @@ impl BrokenLinks {
     }
 
     fn lock(&self) -> MutexGuard<'_, LinkReports> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

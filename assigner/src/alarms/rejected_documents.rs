@@ -1,9 +1,10 @@
 //! The documents that proxies cannot use, as they report them to the leader.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use mandoline_core::leader::pause_tracker::PROXY_TIMEOUT;
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::pb;
 use tokio::time::Instant;
 
@@ -66,7 +67,7 @@ impl RejectedDocuments {
     }
 
     fn reports(&self) -> MutexGuard<'_, BTreeMap<u64, DocumentReport>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -1,13 +1,14 @@
 //! What Raft has applied, on its way to the leader's loop and to watchers.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use mandoline_core::model::delta::Delta;
 use mandoline_core::model::hand_off::Transit;
 use mandoline_core::model::name::JobName;
 use mandoline_distributor::hub::Hub;
 use mandoline_distributor::spans::move_span;
+use mandoline_plumbing::lock::lock;
 use tokio::sync::Notify;
 
 use crate::raft::state_machine::{ApplyEvent, ApplyListener};
@@ -45,15 +46,14 @@ impl UnseenChanges {
     }
 
     fn update(&self, change: impl FnOnce(&mut ChangeSet)) {
-        change(&mut self.0.pending.lock().unwrap_or_else(PoisonError::into_inner));
+        change(&mut lock(&self.0.pending));
         self.0.notify.notify_one();
     }
 
     /// Waits for a change. Safe to cancel.
     pub(super) async fn next(&self) -> ChangeSet {
         loop {
-            let pending =
-                std::mem::take(&mut *self.0.pending.lock().unwrap_or_else(PoisonError::into_inner));
+            let pending = std::mem::take(&mut *lock(&self.0.pending));
             if pending != ChangeSet::default() {
                 return pending;
             }

@@ -1,7 +1,7 @@
 //! The leader's data about each job for status pages, as of the job's last round.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use mandoline_core::leader::brake::Hold;
@@ -9,6 +9,7 @@ use mandoline_core::leader::caller_reports::CallerTotals;
 use mandoline_core::leader::machine::Leader;
 use mandoline_core::model::name::JobName;
 use mandoline_core::model::time::Time;
+use mandoline_plumbing::lock::lock;
 use tokio::time::Instant;
 
 /// A brake that holds.
@@ -56,15 +57,15 @@ pub(super) struct JobStats {
 
 impl JobStats {
     pub(super) fn caller_totals(&self) -> BTreeMap<JobName, CallerTotals> {
-        self.caller_totals.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.caller_totals).clone()
     }
 
     pub(super) fn brakes(&self) -> BTreeMap<JobName, ActiveBrake> {
-        self.brakes.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.brakes).clone()
     }
 
     pub(super) fn rounds(&self) -> MutexGuard<'_, BTreeMap<JobName, RoundStats>> {
-        self.rounds.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.rounds)
     }
 
     /// Notes the size of a task's load report. Reports before the first round of a job do not
@@ -90,13 +91,13 @@ impl JobStats {
     /// Forgets all jobs, because this node does not lead.
     pub(super) fn clear(&self) {
         self.rounds().clear();
-        self.caller_totals.lock().unwrap_or_else(PoisonError::into_inner).clear();
-        self.brakes.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        lock(&self.caller_totals).clear();
+        lock(&self.brakes).clear();
     }
 
     /// Takes over the callers' totals, and logs new suspects and avoided tasks.
     pub(super) fn publish_caller_totals(&self, leader: &Leader) {
-        let mut published = self.caller_totals.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut published = lock(&self.caller_totals);
         published.retain(|job, _| leader.caller_totals(job).is_some());
         for (job, totals) in leader.all_caller_totals() {
             let before = published.get(job);
@@ -118,7 +119,7 @@ impl JobStats {
 
     /// Takes over the brakes that hold, and logs the start and the end of each.
     pub(super) fn publish_brakes(&self, leader: &Leader, now: Time) {
-        let mut published = self.brakes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut published = lock(&self.brakes);
         let seen_at = Instant::now();
         published.retain(|job, _| {
             let holds = leader.brake_hold(job).is_some();

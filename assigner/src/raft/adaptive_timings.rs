@@ -15,9 +15,10 @@
 //! | 600 ms | 1.1 s | 2.9 s | 5.8 s and 3 round trips |
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use mandoline_plumbing::lock::lock;
 use tokio::time::Instant;
 
 use crate::raft::config::Timings;
@@ -106,7 +107,7 @@ impl RoundTrips {
     }
 
     fn peers(&self) -> MutexGuard<'_, BTreeMap<String, PeerDistance>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

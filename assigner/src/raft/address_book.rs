@@ -6,7 +6,9 @@
 //! each call names the node that it is for.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
+
+use mandoline_plumbing::lock::lock;
 
 use crate::raft::config::Bootstrap;
 
@@ -63,7 +65,7 @@ impl AddressBook {
     }
 
     fn entries(&self) -> MutexGuard<'_, BTreeMap<u64, PeerAddresses>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

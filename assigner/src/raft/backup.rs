@@ -5,15 +5,15 @@
 //! node founds its cluster, the cluster begins with the state from the file.
 
 use std::fs::File;
-use std::io::{self, Read as _, Write};
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use mandoline_core::log::state::ClusterState;
 use mandoline_core::model::origin::WallTime;
+use mandoline_plumbing::atomic_file::{self, Readers};
 use mandoline_proto::error::need;
 use mandoline_proto::pb;
-use tempfile::NamedTempFile;
 
 use crate::raft::data_dir;
 use crate::raft::disk;
@@ -123,15 +123,7 @@ pub fn read(file: &Path) -> Result<Vec<u8>, BackupError> {
 
 /// Writes a backup to a file that only this user can read. The file is whole or not there.
 pub fn write(file: &Path, content: &[u8]) -> io::Result<()> {
-    let dir = match file.parent() {
-        Some(dir) if !dir.as_os_str().is_empty() => dir,
-        _ => Path::new("."),
-    };
-    let mut temporary = NamedTempFile::new_in(dir)?;
-    temporary.write_all(content)?;
-    temporary.as_file().sync_all()?;
-    temporary.persist(file)?;
-    File::open(dir)?.sync_all()
+    atomic_file::replace(file, content, Readers::Nobody)
 }
 
 /// Places a backup in an empty data directory. The node that begins there founds its cluster from

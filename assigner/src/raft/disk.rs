@@ -13,9 +13,10 @@ mod decode;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::{Bytes, BytesMut};
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::pb;
 use redb::{Builder, Database, DatabaseError, ReadableDatabase, TableDefinition};
 
@@ -230,11 +231,11 @@ impl RaftDisk {
 
     /// Closes the file, once the current reads are done.
     pub(crate) fn close(&self) {
-        drop(self.db.lock().unwrap_or_else(PoisonError::into_inner).take());
+        drop(lock(&self.db).take());
     }
 
     fn db(&self) -> Result<Arc<Database>, DiskProblem> {
-        self.db.lock().unwrap_or_else(PoisonError::into_inner).clone().ok_or(DiskProblem::Closed)
+        lock(&self.db).clone().ok_or(DiskProblem::Closed)
     }
 
     /// Creates the tables of a new file, or rejects a file with another layout.

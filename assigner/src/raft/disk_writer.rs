@@ -8,11 +8,12 @@
 
 use std::io;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mandoline_plumbing::lock::lock;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
@@ -99,19 +100,19 @@ impl DiskWriter {
     /// Returns how long the disk takes for a write with its syncs, by the shortest of the latest
     /// ones.
     pub(crate) fn write_time(&self) -> Duration {
-        let times = self.times.lock().unwrap_or_else(PoisonError::into_inner);
+        let times = lock(&self.times);
         times.ended.shortest().unwrap_or_default()
     }
 
     /// Returns how long the write in progress has taken, if it hangs. Otherwise returns zero.
     pub(crate) fn hung_for(&self) -> Duration {
-        let began = self.times.lock().unwrap_or_else(PoisonError::into_inner).began;
+        let began = lock(&self.times).began;
         began.map(|began| began.elapsed()).filter(|took| *took >= HUNG_WRITE).unwrap_or_default()
     }
 
     /// Returns how long the longest of the latest writes took, also one that hangs.
     pub(crate) fn longest_write(&self) -> Duration {
-        let ended = self.times.lock().unwrap_or_else(PoisonError::into_inner).ended.longest();
+        let ended = lock(&self.times).ended.longest();
         ended.unwrap_or_default().max(self.hung_for())
     }
 
@@ -176,7 +177,7 @@ fn run(
             changes.extend(mark.take().map(DiskWrite::Committed));
         }
 
-        let times = || times.lock().unwrap_or_else(PoisonError::into_inner);
+        let times = || lock(times);
         let began = Instant::now();
         times().began = Some(began);
         let result = write(disk, &changes, failure);

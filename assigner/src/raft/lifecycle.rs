@@ -1,9 +1,10 @@
 //! The start and the stop of a node.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use mandoline_plumbing::lock::lock;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::{Mutex as AsyncMutex, SetOnce, watch};
 use tokio_util::sync::CancellationToken;
@@ -113,7 +114,7 @@ impl Consensus {
         self.tasks.close();
         self.tasks.wait().await;
         self.node.writer.close();
-        let thread = self.writer.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let thread = lock(&self.writer).take();
         if let Some(thread) = thread {
             drop(tokio::task::spawn_blocking(move || thread.join()).await);
         }

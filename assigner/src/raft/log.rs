@@ -9,9 +9,10 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
+use mandoline_plumbing::lock::lock;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::{LogState, OptionalSend};
 use tokio::sync::Notify;
@@ -132,7 +133,7 @@ impl RaftLog {
     }
 
     fn tail(&self) -> MutexGuard<'_, LogTail> {
-        self.tail.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.tail)
     }
 
     fn read(&self, range: Range<u64>, mut budget: usize) -> io::Result<Vec<RaftEntry>> {
@@ -311,7 +312,7 @@ impl RaftLogStorage<Types> for RaftLog {
         let tail = self.tail.clone();
         self.writer.write(DiskWrite::Append(records), move |result| {
             if result.is_ok() {
-                let mut tail = tail.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut tail = lock(&tail);
                 if tail.truncations == truncations {
                     tail.flushed = tail.flushed.max(end);
                 }

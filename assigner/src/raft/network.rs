@@ -14,13 +14,14 @@
 use std::collections::VecDeque;
 use std::future::{Future, ready};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt};
 use mandoline_core::model::node_id::NodeId;
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::pb;
 use mandoline_proto::pb::peer_client::PeerClient;
 use openraft::OptionalSend;
@@ -121,12 +122,12 @@ impl PeerLink {
     fn client(&self) -> Result<PeerClient<Channel>, RPCError<Types>> {
         let address = self.dialer.address_book().address(self.target.0, &self.initial_address);
         let client = self.dialer.client(&address);
-        *self.last_address.lock().unwrap_or_else(PoisonError::into_inner) = address;
+        *lock(&self.last_address) = address;
         client.map_err(|status| self.failed(&status))
     }
 
     fn last_address(&self) -> String {
-        self.last_address.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.last_address).clone()
     }
 
     fn reply_timeout(&self, option: &RPCOption) -> Duration {
@@ -293,7 +294,7 @@ impl PendingReplies {
     }
 
     fn sizes(&self) -> MutexGuard<'_, VecDeque<usize>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

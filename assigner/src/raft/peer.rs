@@ -6,12 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use mandoline_core::log::command::ClusterId;
 use mandoline_core::model::node_id::NodeId;
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::pb;
 use mandoline_proto::pb::peer_client::PeerClient;
 use tokio::time::Instant;
@@ -250,7 +251,7 @@ impl PeerDialer {
 
     /// Returns the connection to a peer, for any service.
     pub(crate) fn channel(&self, address: &str) -> Result<Channel, Status> {
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = lock(&self.channels);
         if let Some((channel, _)) = channels.get(address) {
             return Ok(channel.clone());
         }
@@ -280,7 +281,7 @@ impl PeerDialer {
         if rejection_kind(failure).is_some() {
             return;
         }
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = lock(&self.channels);
         let is_new = |created: &Instant| created.elapsed() < RENEW_AFTER;
         channels
             .retain(|known, (_, created)| known != address || created.as_ref().is_none_or(is_new));

@@ -2,11 +2,12 @@
 //! disk.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use mandoline_core::model::node_id::NodeId;
 use mandoline_core::model::origin::WallTime;
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::pb;
 
 /// What a member says about itself.
@@ -106,7 +107,7 @@ impl PeerReports {
     }
 
     fn reports(&self) -> MutexGuard<'_, BTreeMap<NodeId, PeerReport>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

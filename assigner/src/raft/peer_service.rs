@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -18,6 +18,7 @@ use mandoline_core::log::state::CommandReply;
 use mandoline_core::model::node_id::NodeId;
 use mandoline_core::model::origin::{EntryOrigin, Operator};
 use mandoline_distributor::connections::ConnectionSlot;
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::command::cluster_bytes;
 use mandoline_proto::error::{decode, need};
 use mandoline_proto::flags::millis;
@@ -241,7 +242,7 @@ fn append_requests(
         match read.await {
             Ok(request) => Some((request?, (parts, failure))),
             Err(status) => {
-                *failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
+                *lock(&failure) = Some(status);
                 None
             }
         }
@@ -439,10 +440,7 @@ impl Peer for PeerService {
             }
             Err(fatal) => Err(stopped(fatal)),
         });
-        let last =
-            stream::once(
-                async move { failure.lock().unwrap_or_else(PoisonError::into_inner).take() },
-            );
+        let last = stream::once(async move { lock(&failure).take() });
         Ok(Response::new(Box::pin(
             replies.chain(last.filter_map(|failure| async { failure.map(Err) })),
         )))

@@ -3,10 +3,11 @@
 //! openraft reads its timeouts only when it begins. So a node that needs other timeouts replaces
 //! its Raft by a new one, over the same log and state.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mandoline_core::model::node_id::NodeId;
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::flags::millis;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Config as OpenraftConfig, RaftMetrics, SnapshotPolicy};
@@ -82,7 +83,7 @@ impl RaftRunner {
         machine: &mut StateMachineLender,
     ) -> Result<(), RunnerError> {
         let timings = {
-            let mut timings = self.timings.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut timings = lock(&self.timings);
             *timings = timings.adapted_to(self.majority_reply_time()).unwrap_or(*timings);
             timings.timings()
         };
@@ -104,7 +105,7 @@ impl RaftRunner {
     /// Ends Raft, so that another one can replace it.
     pub(crate) async fn end(&self) -> Result<(), RunnerError> {
         let metrics = self.metrics();
-        *self.last_metrics.lock().unwrap_or_else(PoisonError::into_inner) = metrics;
+        *lock(&self.last_metrics) = metrics;
         // Subscribers lose sight of this Raft first, so its end does not count as the end of the
         // node.
         let Some(raft) = self.current.send_replace(None) else { return Ok(()) };
@@ -123,7 +124,7 @@ impl RaftRunner {
         if current.as_ref().is_some_and(|it| it.membership_config.nodes().next().is_some()) {
             return current;
         }
-        self.last_metrics.lock().unwrap_or_else(PoisonError::into_inner).clone().or(current)
+        lock(&self.last_metrics).clone().or(current)
     }
 
     /// Waits until Raft runs.
@@ -140,7 +141,7 @@ impl RaftRunner {
 
     /// Returns the current timings.
     pub(crate) fn timings(&self) -> Timings {
-        self.timings.lock().unwrap_or_else(PoisonError::into_inner).timings()
+        lock(&self.timings).timings()
     }
 
     /// Returns the time after which a majority usually has answered: the round trip to the farthest
@@ -179,7 +180,7 @@ impl RaftRunner {
     /// Returns true if the peers answer so much faster or slower that this node needs other
     /// timeouts.
     pub(crate) fn needs_other_timings(&self) -> bool {
-        let timings = *self.timings.lock().unwrap_or_else(PoisonError::into_inner);
+        let timings = *lock(&self.timings);
         let raft = self.current();
         if raft.is_some_and(|raft| raft.metrics().borrow_watched().current_leader.is_some()) {
             let round_trip = self.dialer.round_trips().farthest();

@@ -14,10 +14,11 @@
 //!
 //! Safety does not depend on the tolerance, because each lease needs a fresh answer from a quorum.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use mandoline_core::model::node_id::NodeId;
+use mandoline_plumbing::lock::lock;
 use tokio::time::Instant;
 
 use crate::raft::recent_times::RecentPeak;
@@ -78,7 +79,7 @@ impl Stalls {
     }
 
     fn observations(&self) -> MutexGuard<'_, Observations> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

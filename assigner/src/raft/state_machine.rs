@@ -22,6 +22,7 @@ use mandoline_core::model::delta::Delta;
 use mandoline_core::model::name::JobName;
 use mandoline_core::proxies::document_store::DocumentStore;
 use mandoline_core::proxies::pause_flags::Flags;
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::pb;
 use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
@@ -106,7 +107,7 @@ impl AppliedState {
     }
 
     fn lock(&self) -> MutexGuard<'_, Arc<ClusterState>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

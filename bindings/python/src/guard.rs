@@ -1,8 +1,9 @@
 //! Proof that a task owns a key, as a context manager.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use mandoline::slicelet::Guard as Inner;
+use mandoline_plumbing::lock::lock;
 use pyo3::types::PyTuple;
 use pyo3::{Bound, Py, PyAny, PyRef, PyResult, Python, pyclass, pymethods};
 use tokio::sync::watch;
@@ -37,7 +38,7 @@ impl Guard {
     }
 
     fn held<T>(&self, look: impl FnOnce(&Held) -> T) -> Option<T> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(look)
+        lock(&self.held).as_ref().map(look)
     }
 
     /// Waits for an event of the key, or for the release of the guard.
@@ -87,7 +88,7 @@ impl Guard {
 
     /// Releases the key. A second call does nothing.
     fn release(&self) {
-        drop(self.held.lock().unwrap_or_else(PoisonError::into_inner).take());
+        drop(lock(&self.held).take());
     }
 
     /// Waits until the task no longer owns the key, or has released the guard.

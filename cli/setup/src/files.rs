@@ -1,42 +1,24 @@
 //! Reads and writes whole files, so that an interruption leaves the old content or the new one.
 
-use std::fs::{self, File, Permissions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{PermissionsExt as _, fchown};
+use std::fs::{self, File};
+use std::io;
 use std::path::Path;
 
 use mandoline_access::caller_token::TokenDigest;
 use mandoline_core::model::user_error::UserError;
+use mandoline_plumbing::atomic_file;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tempfile::NamedTempFile;
 
-/// Who may read a file, besides its owner.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Readers {
-    Nobody,
-    Group(u32),
-    Everybody,
-}
+pub(crate) use mandoline_plumbing::atomic_file::Readers;
 
 /// Replaces a file, and creates its folders.
 pub(crate) fn write(path: &Path, text: &str, readers: Readers) -> Result<(), UserError> {
-    let (mode, group) = match readers {
-        Readers::Nobody => (0o600, None),
-        Readers::Group(group) => (0o640, Some(group)),
-        Readers::Everybody => (0o644, None),
-    };
     let replace = || {
         let folder = path.parent().expect("a file has a folder");
         fs::create_dir_all(folder)?;
-        let mut file = NamedTempFile::new_in(folder)?;
-        file.write_all(text.as_bytes())?;
-        fchown(&file, None, group)?;
-        file.as_file().set_permissions(Permissions::from_mode(mode))?;
-        file.as_file().sync_all()?;
-        file.persist(path)?;
-        File::open(folder)?.sync_all()
+        atomic_file::replace(path, text.as_bytes(), readers)
     };
     replace().map_err(cannot("write", path))
 }

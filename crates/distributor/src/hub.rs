@@ -24,6 +24,7 @@ use mandoline_core::model::generation::Generation;
 use mandoline_core::model::name::JobName;
 use mandoline_core::proxies::documents::{DocumentRevisions, Documents};
 use mandoline_core::proxies::pause_flags::Flags;
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::flags::encode_flags;
 use tokio::sync::{OnceCell, watch};
 use tonic::Status;
@@ -37,7 +38,6 @@ use crate::hub::topic::{
     DeltaLog, EncodedAssignment, EncodedDelta, Topic, Topics, get_or_insert_topic, remove_if_idle,
 };
 use crate::hub::watcher_list::LaggingWatcher;
-use crate::lock::lock;
 
 /// The most watchers of one node, by any protocol and with the sessions of tasks. With a connection
 /// each they take 500 MiB, and a push to all takes half a second of one core.

@@ -1,7 +1,9 @@
 //! Limits how often a log line is written whose cause may repeat without end.
 
 use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use crate::lock::lock;
 
@@ -15,8 +17,7 @@ pub struct LogThrottle(Mutex<Option<Instant>>);
 
 impl LogThrottle {
     /// Returns true if the line should be written now, and starts the next interval.
-    pub fn is_due(&self, now: impl Into<Instant>) -> bool {
-        let now = now.into();
+    pub fn is_due(&self, now: Instant) -> bool {
         let mut last = lock(&self.0);
         let due = last.is_none_or(|last| now.duration_since(last) >= MIN_INTERVAL);
         if due {

@@ -22,6 +22,7 @@ use http_body_util::BodyExt as _;
 use hyper_util::client::legacy::connect::HttpConnector;
 use mandoline_core::model::task::SessionId;
 use mandoline_core::model::user_error::chain;
+use mandoline_plumbing::lock::lock;
 use tokio::time::{Sleep, sleep};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::body::Body;
@@ -36,7 +37,6 @@ use crate::http::key::KeyFrom;
 use crate::http::replay::{BoxError, ReplayBody};
 use crate::http::route::{DEFAULT_TIMEOUT, Route, RouteError, RouteLayer, Routing, ToTask};
 use crate::http::stall::{Stalled, WatchedBody};
-use crate::sync::lock;
 
 /// The timeout for a connection to a task.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -15,12 +15,12 @@ use http_body::Body;
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use mandoline_plumbing::lock::lock;
 use tokio::time::Instant;
 use tracing::debug;
 
 use crate::http::connect::{DemandsTls, TaskConnector};
 use crate::http::replay::BoxError;
-use crate::sync::lock;
 
 /// The time for which an idle connection is kept.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);

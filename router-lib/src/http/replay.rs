@@ -12,8 +12,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use http::header::HeaderMap;
 use http_body::{Body, Frame, SizeHint};
-
-use crate::sync::lock;
+use mandoline_plumbing::lock::lock;
 
 /// Any error.
 pub type BoxError = Box<dyn Error + Send + Sync>;

@@ -23,16 +23,16 @@ use mandoline_core::owner::key_table::{
     UnloadCall, UnloadReason,
 };
 use mandoline_core::owner::stamp::Stamp;
+use mandoline_plumbing::lock::lock;
+use mandoline_plumbing::problem_log::ProblemLog;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tracing::{debug, warn};
 
 use crate::key_engine::application::{Application, ImportError, Ownership, digest_of};
-use crate::key_engine::problem_log::ProblemLog;
 use crate::key_engine::status::TaskStatus;
 use crate::key_engine::store_health::StoreHealth;
-use crate::sync::lock;
 
 /// The interval of the search for idle keys, and for keys whose call is due again.
 const SWEEP_EVERY: Duration = Duration::from_millis(250);

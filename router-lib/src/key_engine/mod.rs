@@ -14,7 +14,6 @@ mod application;
 #[cfg(feature = "drivers")]
 mod job_store;
 mod store_health;
-mod problem_log;
 mod status;
 mod loaded_keys;
 mod application_end;

@@ -10,7 +10,7 @@ use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::name::JobName;
 use mandoline_core::owner::key_table::{NamedKey, StateDigest, StepResult, StoreStep};
 use mandoline_core::owner::store::{Row, Store};
-use mandoline_distributor::log_throttle::LogThrottle;
+use mandoline_plumbing::log_throttle::LogThrottle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 

@@ -4,11 +4,11 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use mandoline_core::model::work_report::StoreReport;
-use mandoline_distributor::log_throttle::LogThrottle;
+use mandoline_plumbing::lock::lock;
+use mandoline_plumbing::log_throttle::LogThrottle;
 use tokio::time::Instant;
 
 use crate::startup_warning::warn_or_print;
-use crate::sync::lock;
 
 /// Failures that are less than this apart have one cause. It is longer than any call's timeout.
 const FAILURE_GAP_MAX: Duration = Duration::from_secs(12);

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use mandoline_core::model::work_report::LossCause;
+use mandoline_plumbing::lock::lock;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -15,7 +16,6 @@ use tokio::time::{sleep, timeout};
 use crate::key_engine::{KeyUse, NamedKey, Permit, STORE_TIMEOUT, TaskStatus, Ticket};
 use crate::keyed::error::Error;
 use crate::keyed::values::Unsaved;
-use crate::sync::lock;
 
 /// The time between two starts of watchers. Most requests end sooner, and so never need one.
 const WATCH_EVERY: Duration = Duration::from_millis(50);

@@ -5,12 +5,12 @@
 
 use std::sync::Mutex;
 
+use mandoline_plumbing::lock::lock;
 use tokio_util::sync::CancellationToken;
 
 use crate::keyed::error::StartError;
 use crate::keyed::map::Keyed;
 use crate::slicelet;
-use crate::sync::lock;
 
 /// The task that a map runs as.
 pub(super) struct TaskIdentity {

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
+use mandoline_plumbing::lock::lock;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::task::spawn_blocking;
@@ -17,7 +18,6 @@ use crate::keyed::codec::{Codec, catch_panic, discard};
 use crate::keyed::error::Error;
 use crate::keyed::slot_value::SlotValue;
 use crate::startup_warning::warn_or_print;
-use crate::sync::lock;
 
 /// With a million keys, a shard that grows moves only a few thousand of them under its lock.
 const SHARDS: usize = 256;

@@ -4,11 +4,11 @@ use std::cell::LazyCell;
 use std::sync::{Arc, Mutex};
 
 use arc_swap::{ArcSwap, Guard};
+use mandoline_plumbing::lock::lock;
 
 use crate::counters::redistribute;
 use crate::owned_slices::counted_slices::CountedSlices;
 use crate::owned_slices::view::OwnershipView;
-use crate::sync::lock;
 
 /// The current view. No count gets lost when it is replaced.
 pub(super) struct CurrentView {

@@ -10,10 +10,10 @@ use mandoline_core::model::work_report::{
 };
 use mandoline_core::owner::finishing::{Finisher, StatePath};
 use mandoline_core::session::StateLedger;
+use mandoline_plumbing::lock::lock;
 use tokio::time::Instant;
 
 use crate::boot_clock::LeaseClock;
-use crate::sync::lock;
 
 /// The finisher of a task. Its guards write to it, and its session drives it.
 #[derive(Debug)]

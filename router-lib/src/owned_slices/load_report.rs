@@ -10,12 +10,12 @@ use mandoline_core::model::report::{Report, Size};
 use mandoline_core::model::slice::Slice;
 use mandoline_core::model::spec::METRICS_MAX;
 use mandoline_core::session::FIRST_REPORT_EVERY;
+use mandoline_plumbing::lock::lock;
 use tokio::time::{Instant, sleep_until};
 
 use crate::counters::per_second;
 use crate::owned_slices::view::OwnershipView;
 use crate::owned_slices::{OwnedSlices, SliceMeter};
-use crate::sync::lock;
 
 /// The most entries of a report (some 3 MB of the 4 MiB limit for messages). Beyond it neighbours
 /// are reported together, as if their load were even.

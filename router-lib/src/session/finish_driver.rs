@@ -16,13 +16,13 @@ use mandoline_core::model::slice::{Slice, union};
 use mandoline_core::model::task::TaskPhase;
 use mandoline_core::owner::finishing::{EvictionId, EvictionOutcome, FinishAction};
 use mandoline_core::session::{SessionEvent, TaskSession};
+use mandoline_plumbing::lock::lock;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
 use crate::owned_slices::OwnedSlices;
 use crate::runtime_thread::start_callback;
 use crate::session::transfer_driver::TransferDriver;
-use crate::sync::lock;
 use crate::transfer::LAST_MAX;
 
 /// The time between two ticks, which check the finisher's timeouts and find guards that begin to

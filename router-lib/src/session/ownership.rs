@@ -7,6 +7,7 @@ use mandoline_core::model::task::SessionId;
 use mandoline_core::owner::lease::{HeldSlice, LeaseAction};
 use mandoline_core::session::{AfterSession, TaskSession};
 use mandoline_distributor::spans::move_span;
+use mandoline_plumbing::lock::lock;
 
 use crate::boot_clock::LeaseClock;
 use crate::owned_slices::OwnedSlices;
@@ -14,7 +15,6 @@ use crate::owned_slices::lease_end::LeaseEnd;
 use crate::session::config::SessionConfig;
 use crate::session::hand_off_steps::HandOffSteps;
 use crate::session::installer::{InstallTask, Installer};
-use crate::sync::lock;
 
 /// The slices that the application serves, and the work of changing them.
 pub(super) struct Ownership {

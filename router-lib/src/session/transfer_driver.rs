@@ -17,6 +17,7 @@ use mandoline_core::model::name::JobName;
 use mandoline_core::model::task::SessionId;
 use mandoline_core::owner::lease::IncomingSlice;
 use mandoline_distributor::connect::Connector;
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::task_secret::PullKeyPair;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -28,7 +29,6 @@ use tracing::Instrument as _;
 use crate::owned_slices::pending_holdings::StagedAction;
 use crate::owned_slices::view::{OwnershipView, before};
 use crate::owned_slices::{OwnedSlices, TransferStep};
-use crate::sync::lock;
 use crate::transfer::pull::{Import, Origin, Puller};
 use crate::transfer::serve::{Exports, PendingExport, PendingExports};
 use crate::transfer::{HandOff, Party, Pass, State};
@@ -359,6 +359,7 @@ impl TransferDriver {
 #[cfg(test)]
 mod tests {
     use mandoline_core::model::generation::Generation;
+    use mandoline_core::model::task::Task;
     use std::future::pending;
     use std::io;
 

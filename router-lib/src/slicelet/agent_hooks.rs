@@ -7,10 +7,10 @@ use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::slice::Slice;
 use mandoline_core::model::work_report::ServerFaults;
 use mandoline_core::owner::finishing::OwnerHealth;
+use mandoline_plumbing::lock::lock;
 use tonic::Status;
 
 use crate::slicelet::Slicelet;
-use crate::sync::lock;
 
 #[doc(hidden)]
 impl Slicelet {

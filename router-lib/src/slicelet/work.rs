@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::work_report::{CarryReport, LossCause, MovedKeys, StoreReport};
+use mandoline_plumbing::lock::lock;
 
 use crate::guard::{Guard, NotOwner};
 use crate::slicelet::Slicelet;
-use crate::sync::lock;
 
 /// The state of a task's lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -23,9 +23,8 @@ use mandoline_core::model::task::SessionId;
 use mandoline_core::model::time::Time;
 use mandoline_core::session::AttachedSession;
 use mandoline_distributor::hub::Hub;
+use mandoline_plumbing::lock::lock;
 use tokio::sync::mpsc;
-
-use crate::sync::lock;
 
 /// The time at the start. Leases reserve the lowest numbers.
 const START_NANOS: u64 = 1_000_000_000;

@@ -6,12 +6,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mandoline_plumbing::lock::lock;
 use tokio::task::JoinHandle;
 
 use crate::keyed::task::MapTask;
 use crate::keyed::{self, Keyed, Value};
 use crate::slicelet::State;
-use crate::sync::lock;
 use crate::testing::{Error, TestService};
 
 /// The map of a task. Dropping this ends the map's thread.

@@ -66,6 +66,7 @@ use mandoline_core::model::name::{JobName, NameError, TaskName};
 use mandoline_core::model::slice::Slice;
 use mandoline_core::model::spec::{Consistency, JobSpec, Ratio};
 use mandoline_core::model::task::{SessionId, TaskPhase};
+use mandoline_plumbing::lock::lock;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
@@ -75,7 +76,6 @@ use crate::clerk::{self, Clerk};
 use crate::runtime_thread::RUNNING_CALLBACKS;
 use crate::session::leader_link::{InProcessSession, LeaderTransport};
 use crate::slicelet::{self, Slicelet, State};
-use crate::sync::lock;
 use crate::testing::control_plane::ControlPlane;
 use crate::testing::runtime::{PauseSwitch, TestRuntime};
 

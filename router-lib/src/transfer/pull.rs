@@ -13,6 +13,7 @@ use mandoline_core::model::name::JobName;
 use mandoline_core::model::task::{Address, Task};
 use mandoline_core::model::user_error::chain;
 use mandoline_distributor::connect::{Connector, is_loopback};
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::pb;
 use mandoline_proto::pb::transfers_client::TransfersClient;
 use mandoline_proto::task_secret::PullKeyPair;
@@ -26,7 +27,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::sync::lock;
 use crate::transfer::pull::error::{StreamError, corrupt_error, refused};
 use crate::transfer::pull::incoming_pass::{IncomingPass, SharedStage, StagedState};
 use crate::transfer::{BULK_MAX, HandOff, LAST_MAX, Limits, PassStats, State};

@@ -10,12 +10,12 @@ use std::io;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use bytes::{Bytes, BytesMut};
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::transfer::{CHUNK_MAX_BYTES, PullRefusal, RefusalCode};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::sync::lock;
 use crate::transfer::{Limits, WINDOW_BYTES};
 
 /// The data of one attempt at a pass.

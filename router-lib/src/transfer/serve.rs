@@ -16,6 +16,7 @@ use futures_util::stream::{self, Stream};
 use mandoline_core::model::hand_off::HandOffId;
 use mandoline_core::model::name::JobName;
 use mandoline_distributor::connect::TokenVerifier;
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::pb;
 use mandoline_proto::pb::transfers_server::{Transfers, TransfersServer};
 use mandoline_proto::transfer::{
@@ -25,7 +26,6 @@ use tokio::sync::{Notify, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore, watc
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::sync::lock;
 use crate::transfer::send_window::{SendWindow, Sink, WindowReader, refusal};
 use crate::transfer::serve::export_slot::{ExportSlot, RunningExport};
 use crate::transfer::serve::pull_connection::PullConnection;

@@ -1,7 +1,7 @@
 //! Routes an admin call to the leader: this node runs the call, or forwards it.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use mandoline_access::caller::Caller;
@@ -9,6 +9,7 @@ use mandoline_control_port::access_config::MESSAGE_MAX_BYTES;
 use mandoline_core::model::backoff::Backoff;
 use mandoline_core::model::task::Address;
 use mandoline_distributor::connect::{Connector, TokenInjector, check_responds};
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::metadata::{CALLER, FORWARDED, OPERATOR};
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
@@ -187,7 +188,7 @@ impl LeaderRouter {
     }
 
     fn channel(&self, node: &str) -> Result<Channel, Status> {
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = lock(&self.channels);
         if let Some((channel, created)) = channels.get(node)
             && created.elapsed() < CHANNEL_MAX_AGE
         {

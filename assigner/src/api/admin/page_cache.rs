@@ -2,10 +2,11 @@
 //! pages cost hardly more than one.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mandoline_plumbing::lock::lock;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
 
@@ -59,7 +60,7 @@ impl PageCache {
 
     /// Returns the slot of a page, and forgets outdated ones.
     fn slot(&self, key: PageKey) -> PageSlot {
-        let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slots = lock(&self.0);
         slots.retain(|_, slot| {
             let is_fresh = |cached: &Option<(Instant, RenderedPage)>| {
                 cached.as_ref().is_some_and(|(until, _)| Instant::now() < *until)

@@ -2,10 +2,11 @@
 
 use std::collections::VecDeque;
 use std::hash::{BuildHasher as _, RandomState};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use mandoline_core::leader::saved_plan::SavedPlan;
+use mandoline_plumbing::lock::lock;
 use tokio::time::Instant;
 
 /// The most plans to keep. The oldest goes first.
@@ -45,6 +46,6 @@ impl StoredPlans {
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<StoredPlan>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }

@@ -4,13 +4,14 @@
 //! its size.
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use bytes::{BufMut as _, Bytes};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
 use mandoline_distributor::serve::grpc_body;
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
 use prost::Message as _;
@@ -34,7 +35,7 @@ impl SessionReplies {
     }
 
     fn into_body(self) -> Option<Body> {
-        let replies = self.0.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+        let replies = lock(&self.0).take()?;
         let pieces = ReceiverStream::new(replies).flat_map(|reply| {
             let (first, shared) = match reply.map(encode) {
                 Ok((first, shared)) => (Ok(first), shared),

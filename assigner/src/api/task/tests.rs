@@ -166,7 +166,7 @@ async fn a_task_that_does_not_read_is_cut_off() {
 fn callers(able: &str) -> CallerList {
     let caller = |name: &str, may: &str| NamedCaller {
         name: name.to_owned(),
-        certificates: vec![name.to_owned()],
+        certificates: vec![name.parse().unwrap()],
         tokens: vec![],
         may: vec![may.parse().unwrap()],
     };

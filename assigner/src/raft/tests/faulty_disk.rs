@@ -7,9 +7,10 @@
 //! disk promises no more. Then every call fails, until the disk has power again.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use mandoline_plumbing::lock::lock;
 use rand::RngExt;
 use rand_xoshiro::SplitMix64;
 use redb::StorageBackend;
@@ -136,7 +137,7 @@ impl FaultyDisk {
     }
 
     fn lock(&self) -> MutexGuard<'_, DiskImage> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -12,13 +12,14 @@
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Read, Write};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use mandoline::transfer::{HandOff, Pass, Sink, Source, State};
 use mandoline_core::model::hand_off::HandOffId;
 use mandoline_core::model::key_hash::{KEY_MAX_BYTES, SliceKey};
 use mandoline_core::model::slice::Slice;
+use mandoline_plumbing::lock::lock;
 
 use crate::demo::server::VALUE_MAX_BYTES;
 use crate::demo::store::{Store, StoreEntry};
@@ -79,7 +80,7 @@ impl StoreTransfer {
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<HandOffId, StagedTransfer>> {
         // Ignores poisoning: no change here can panic half-way.
-        self.staged.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.staged)
     }
 
     fn write_all(&self, slice: Slice, out: &mut impl Write) -> io::Result<()> {

@@ -7,13 +7,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
 use mandoline::transfer::HandOff;
 use mandoline_core::model::hand_off::HandOffId;
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::slice::Slice;
+use mandoline_plumbing::lock::lock;
 
 /// The values of a task.
 #[derive(Debug)]
@@ -210,7 +211,7 @@ impl Store {
 
     fn lock(&self) -> MutexGuard<'_, StoredValues> {
         // Ignores poisoning: no change here can panic half-way.
-        self.values.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.values)
     }
 }
 

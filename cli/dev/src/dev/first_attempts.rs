@@ -3,10 +3,11 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use mandoline_plumbing::lock::lock;
 use mandoline_proxy::request_record::{RequestObserver, RequestOutcome, RequestRecord};
 use tokio::time::Instant;
 
-use crate::dev::newest_assignment::{AssignmentHistory, NewestAssignment, lock};
+use crate::dev::newest_assignment::{AssignmentHistory, NewestAssignment};
 
 /// Counts requests, and those that succeeded at the first attempt. Such a request went to a task
 /// that the newest committed assignment named for its key while the request was running, and the

@@ -1,13 +1,14 @@
 //! The newest assignment that the cluster has committed, and a short history of earlier ones.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use mandoline_core::model::assignment::Assignment;
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::name::JobName;
 use mandoline_core::model::task::SessionId;
 use mandoline_distributor::hub::Hub;
+use mandoline_plumbing::lock::lock;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -149,11 +150,6 @@ async fn follow_hub(
             return;
         }
     }
-}
-
-/// Ignores poisoning: no change here can panic half-way.
-pub(super) fn lock(history: &Mutex<AssignmentHistory>) -> MutexGuard<'_, AssignmentHistory> {
-    history.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -5,11 +5,12 @@ use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BinaryHeap, HashMap};
 use std::fmt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use http::{Method, StatusCode};
 use mandoline_core::model::key_hash::SliceKey;
+use mandoline_plumbing::lock::lock;
 use mandoline_sim::log_reader::SkippedLines;
 use tokio::time::Instant;
 
@@ -283,7 +284,7 @@ impl RunStats {
 
     fn lock(&self) -> MutexGuard<'_, RunSums> {
         // Ignores poisoning: after each line here, the numbers are valid.
-        self.sums.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.sums)
     }
 }
 

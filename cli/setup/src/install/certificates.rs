@@ -8,6 +8,7 @@ use std::path::Path;
 use mandoline_agent::service::{PublicCertificate, Service};
 use mandoline_cli_support::output::print_text;
 use mandoline_core::model::user_error::UserError;
+use mandoline_plumbing::text::decode_pem;
 use mandoline_proxy::config::listener::{CertificateFiles, ClientCertificates, ListenerTls};
 use mandoline_proxy::upstreams::certificate_review::CertificateReview;
 use mandoline_proxy::upstreams::tls::check_files;
@@ -85,8 +86,8 @@ fn copy(certificate: &PublicCertificate) -> Result<(), UserError> {
 /// Returns the chain and the key as one text, so that the proxy never sees one without the other.
 fn read_both(PublicCertificate { chain, key }: &PublicCertificate) -> Result<String, UserError> {
     let read = |path: &Path| {
-        let text = String::from_utf8_lossy(&files::read(path)?.unwrap_or_default()).into_owned();
-        Ok::<_, UserError>(text.trim_start_matches('\u{feff}').to_owned())
+        let text = decode_pem(&files::read(path)?.unwrap_or_default());
+        text.map_err(|error| UserError::new(error).at(path.display()))
     };
     if chain == key { read(chain) } else { Ok(format!("{}\n{}", read(chain)?, read(key)?)) }
 }

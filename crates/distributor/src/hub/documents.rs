@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex};
 
 use mandoline_core::model::generation::Generation;
 use mandoline_core::proxies::documents::{DocumentChanges, DocumentRevisions, Documents};
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::documents::change_messages;
 use prost::Message;
 use tokio::sync::watch;
 
 use crate::hub::WatcherSlot;
 use crate::hub::frame::Frame;
-use crate::lock::lock;
 
 /// The newest documents, with the messages that lead to them.
 #[derive(Debug)]

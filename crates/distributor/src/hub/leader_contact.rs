@@ -9,10 +9,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mandoline_core::caller::watch::{LEADERLESS_AFTER, LEADERLESS_STAY};
+use mandoline_plumbing::lock::lock;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
-
-use crate::lock::lock;
 
 /// The status message with which a hub without a leader ends its watchers' streams.
 pub const LEADERLESS: &str = "this node hears no leader, so its data may be old: ask another node";

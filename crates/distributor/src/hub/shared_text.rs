@@ -4,8 +4,7 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-
-use crate::lock::lock;
+use mandoline_plumbing::lock::lock;
 
 /// The pieces of a text, as far as any watcher has read it. Clones share them.
 #[derive(Clone, Debug, Default)]

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use mandoline_core::model::assignment::Assignment;
 use mandoline_core::model::generation::Generation;
 use mandoline_core::model::name::JobName;
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::update::encode_unknown;
 use tokio::sync::watch;
 
@@ -13,7 +14,6 @@ use crate::hub::frame::Frame;
 use crate::hub::shared_text::SharedText;
 use crate::hub::topic::{EncodedAssignment, Topic, get_or_insert_topic, remove_if_idle};
 use crate::hub::{Hub, TooManyWatchers, WatcherSlot};
-use crate::lock::lock;
 
 /// The subscription of one watcher to a job.
 #[derive(Debug)]

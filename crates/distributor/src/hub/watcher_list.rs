@@ -7,8 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use mandoline_core::model::generation::Generation;
 use mandoline_core::model::name::JobName;
-
-use crate::lock::lock;
+use mandoline_plumbing::lock::lock;
 
 /// A watcher without the newest assignment of its job.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use mandoline_plumbing::text::read_pem;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{
@@ -60,9 +61,12 @@ impl Authorities {
         let certificates = match self {
             Self::System => rustls_native_certs::load_native_certs().certs,
             Self::File(path) => {
-                CertificateDer::pem_file_iter(path).and_then(Iterator::collect).map_err(
-                    |error| format!("sslrootcert {} cannot be read: {error}", path.display()),
-                )?
+                let unreadable = |error: &dyn std::error::Error| {
+                    format!("sslrootcert {} cannot be read: {error}", path.display())
+                };
+                let pem = read_pem(path).map_err(|error| unreadable(&error))?;
+                let certificates: Result<_, _> = CertificateDer::pem_slice_iter(&pem).collect();
+                certificates.map_err(|error| unreadable(&error))?
             }
         };
         let mut roots = RootCertStore::empty();

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use mandoline_core::model::slice::union;
 use mandoline_core::model::task::Task;
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::carry::CarryOffer;
 use mandoline_proto::pb;
 use mandoline_proto::pb::carry_server::{Carry, CarryServer};
@@ -15,7 +16,6 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::key_engine::carry::receive::{BatchSource, NO_SUCH_MOVE, Receiver};
-use crate::sync::lock;
 use crate::transfer::serve::Exports;
 
 /// The engines of one process. Clones share them.

@@ -13,6 +13,7 @@ use mandoline_core::model::slice::Slice;
 use mandoline_core::model::task::Task;
 use mandoline_core::model::user_error::chain;
 use mandoline_distributor::dial::random_seed;
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::carry::{CarriedBatch, CarriedKey, CarryOffer, CarryReceipt};
 use mandoline_proto::pb;
 use mandoline_proto::pb::carry_client::CarryClient;
@@ -22,7 +23,6 @@ use tokio::time::{sleep, timeout};
 use crate::key_engine::carry::group::PeerGroup;
 use crate::key_engine::carry::peers::{Move, Peers, party, peer_address};
 use crate::key_engine::carry::receive::BatchSource;
-use crate::sync::lock;
 use crate::transfer::serve::{Exports, PendingExport, PendingExports};
 use crate::transfer::{HandOff, Pass, Sink, Source, State};
 

@@ -14,12 +14,12 @@ use mandoline_core::model::name::JobName;
 use mandoline_core::model::task::{Address, PullKey, SessionId, Task};
 use mandoline_core::model::user_error::chain;
 use mandoline_distributor::connect::Connector;
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::task_secret::{PullKeyPair, TaskSecret};
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use crate::key_engine::status::TaskStatus;
-use crate::sync::lock;
 use crate::transfer::Party;
 
 /// How long a connection takes new batches. That is enough for hundreds of them, and the next one

@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mandoline_core::model::user_error::chain;
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::carry::{CarriedBatch, CarryOffer};
 use tokio::time::Instant;
 
 use crate::key_engine::carry::peers::{Move, Peers, party, peer_address};
-use crate::sync::lock;
 use crate::transfer::pull::{Origin, Puller};
 use crate::transfer::{HandOff, Pass, Sink, Source, State};
 

@@ -11,6 +11,7 @@ use mandoline_core::model::slice::Slice;
 use mandoline_core::model::task::{Task, TaskPhase};
 use mandoline_core::owner::key_table::{CallPace, KeyOrigin, NamedKey, Placement, StageError};
 use mandoline_distributor::spans::move_span;
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::carry::{CarriedBatch, CarriedKey, CarryOffer, CarryReceipt, CarryRefusal};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout};
@@ -21,7 +22,6 @@ use crate::key_engine::carry::limits::{BatchMeter, BatchSize, MemoryBudget};
 use crate::key_engine::carry::peers::{Move, Peers};
 use crate::key_engine::carry::pull::pull;
 use crate::key_engine::loaded_keys::{ExportedState, KeyUse, LoadedKeys};
-use crate::sync::lock;
 
 /// The memory for batches on their way to the application: three of the largest.
 const BATCHES_MAX_BYTES: usize = 64 << 20;

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use mandoline_core::owner::key_table::{KeyRight, NamedKey};
+use mandoline_plumbing::problem_log::ProblemLog;
 use tokio::time::sleep;
 use tracing::warn;
 
 use crate::key_engine::application::Ownership;
 use crate::key_engine::loaded_keys::{KeyUse, LoadedKeys};
-use crate::key_engine::problem_log::ProblemLog;
 
 /// The time between two searches for copies whose keys are open again. Their requests wait.
 const RESTORE_EVERY: Duration = Duration::from_millis(50);

@@ -9,6 +9,8 @@ use mandoline_core::owner::finishing::EvictionOutcome;
 use mandoline_core::owner::key_capacity::MoveSpeed;
 use mandoline_core::owner::key_table::{Batch, CallPace, Export, NamedKey};
 use mandoline_distributor::spans::move_span;
+use mandoline_plumbing::lock::lock;
+use mandoline_plumbing::problem_log::ProblemLog;
 use mandoline_proto::carry::{CarriedBatch, CarriedKey, CarryReceipt};
 use tokio::time::Instant;
 use tracing::{Instrument as _, debug, warn};
@@ -18,8 +20,6 @@ use crate::key_engine::carry::outbox::Outbox;
 use crate::key_engine::carry::peers::{Move, Peers};
 use crate::key_engine::carry::priority::{BatchPriority, RunningBatch};
 use crate::key_engine::loaded_keys::{ExportedState, LoadedKeys};
-use crate::key_engine::problem_log::ProblemLog;
-use crate::sync::lock;
 
 /// The memory for copies. Eight slices are closed at a time, and each may need the largest batch.
 const COPIES_MAX_BYTES: usize = 192 << 20;

@@ -2,11 +2,11 @@
 
 use futures_util::future::join_all;
 use mandoline_core::owner::key_table::{Export, NamedKey};
+use mandoline_plumbing::problem_log::ProblemLog;
 use tracing::warn;
 
 use crate::key_engine::carry::limits::MemoryBudget;
 use crate::key_engine::loaded_keys::{ExportedState, LoadedKeys};
-use crate::key_engine::problem_log::ProblemLog;
 
 /// The exports in flight: as many as one batch makes at most.
 const SNAPSHOTS_MAX: usize = 4;
