@@ -1,8 +1,8 @@
 //! Registers one server as a task while it is healthy.
 //!
 //! The agent reports each health check, and the leader decides whether other tasks take the slices
-//! of an unhealthy server (`mandoline_core::leader::health`). The task leaves only when it has none left,
-//! so a server never has to forget a key that no other task has had.
+//! of an unhealthy server (`mandoline_core::leader::health`). The task leaves only when it has none
+//! left, so a server never has to forget a key that no other task has had.
 
 mod drain;
 

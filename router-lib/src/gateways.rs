@@ -1,7 +1,7 @@
 //! The gateways to other regions, and their health as this process knows it.
 //!
-//! `mandoline_core::model::region` decides. This adds the clock, a short lock, and a log line when a
-//! gateway fails or recovers. Only requests to other regions take the lock.
+//! `mandoline_core::model::region` decides. This adds the clock, a short lock, and a log line when
+//! a gateway fails or recovers. Only requests to other regions take the lock.
 //!
 //! ```
 //! use mandoline::gateways::Gateways;

@@ -1,5 +1,5 @@
 //! The state machine in the form that openraft needs. It applies committed commands to
-//! `core::state::ClusterState` in order, and reports each change to one listener.
+//! `core::log::state::ClusterState` in order, and reports each change to one listener.
 //!
 //! The state is an `Arc` behind a lock that is held while one command is applied. Readers clone the
 //! `Arc`. The next command copies the state only if a reader still holds it (`Arc::make_mut`). So a

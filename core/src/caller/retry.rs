@@ -121,8 +121,8 @@ impl RetryPolicy {
     }
 
     /// Records that one of a key's `owners` was not reached. Returns true if the request goes to
-    /// the key's [second choice](crate::caller::spill::second_choice): once, after an attempt for each
-    /// owner.
+    /// the key's [second choice](crate::caller::spill::second_choice): once, after an attempt for
+    /// each owner.
     ///
     /// A request that has broken a connection waits for an owner instead. It may crash the next
     /// task too, and the quarantine finds a key only by the crashes of its owners.

@@ -5,8 +5,8 @@
 //! including learners, has announced it.
 //!
 //! Then the leader turns it on for good with
-//! [`Command::EnableFeature`](crate::log::command::Command::EnableFeature). [`ClusterState::has`] gives
-//! the same answer on every node at the same position in the log.
+//! [`Command::EnableFeature`](crate::log::command::Command::EnableFeature). [`ClusterState::has`]
+//! gives the same answer on every node at the same position in the log.
 //!
 //! The features in [`Feature::BASELINE`] need no such wait, because every member knows them. A
 //! leader turns them on before any other command, so only [`ClusterState::apply`] checks them: a

@@ -1,6 +1,7 @@
 //! Pauses between attempts that double up to a limit.
 //!
-//! If many processes may fail at the same moment, pass each pause through [`crate::model::time::jitter`].
+//! If many processes may fail at the same moment, pass each pause through
+//! [`crate::model::time::jitter`].
 
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 //!
 //! Such sessions are *siblings*. They have the same name and address, and the same secret proves
 //! that they are of one process. Their slices pass between them by ordinary moves
-//! (`leader/reloads.rs`).
+//! (`leader/machine/reloads.rs`).
 
 use crate::model::assignment::Assignment;
 use crate::model::task::{SessionId, Task, TaskInfo};

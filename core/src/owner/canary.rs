@@ -132,8 +132,8 @@ impl Canary {
         })
     }
 
-    /// Makes this the trial of a server with [sticky keys](crate::model::sticky). The active keys stay
-    /// where they are, so all other keys may pass, and the new ones among them decide.
+    /// Makes this the trial of a server with [sticky keys](crate::model::sticky). The active keys
+    /// stay where they are, so all other keys may pass, and the new ones among them decide.
     #[must_use]
     pub fn with_only_new_keys(self) -> Self {
         Self { has_only_new_keys: true, ..self }

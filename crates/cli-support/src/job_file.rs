@@ -2,8 +2,8 @@
 //! gives their JSON Schema.
 //!
 //! `spec_fields!` lists the fields, once for all three. So each field is written down in three
-//! places: in `core/src/model/spec.rs`, on the wire (`admin.proto` with `proto/src/job.rs`), and in this
-//! list.
+//! places: in `core/src/model/spec.rs`, on the wire (`admin.proto` with `proto/src/job.rs`), and in
+//! this list.
 //!
 //! Missing fields have the defaults of [`JobSpec::new`], and unknown fields are errors.
 

@@ -1,5 +1,5 @@
-//! Chooses the model server for a request of an LLM session. This is [`mandoline_core::caller::spill`] for
-//! long and costly requests.
+//! Chooses the model server for a request of an LLM session. This is
+//! [`mandoline_core::caller::spill`] for long and costly requests.
 //!
 //! A session belongs to the owner of its slice, which has its prompt in the cache. The load of a
 //! server is its queue in tokens. If the owner's load is above the job's cap, the request goes to

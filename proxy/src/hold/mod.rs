@@ -3,8 +3,8 @@
 //!
 //! They wait here instead of failing, in queues that all work the same way. A new assignment or the
 //! end of a pause wakes the queue. It releases the requests in order of arrival, at the pace of a
-//! ramp (`mandoline_core::caller::ramp`), to protect the tasks from a burst. Each request then looks up its
-//! task again.
+//! ramp (`mandoline_core::caller::ramp`), to protect the tasks from a burst. Each request then
+//! looks up its task again.
 //!
 //! The number and size of held requests are limited for each pause and in total, and so is the time
 //! of each one. Beyond a limit the client gets a 503. A request is dropped as soon as its client

@@ -175,7 +175,7 @@ pub enum LeaderAction {
         /// The newest generation that was applied.
         generation: Generation,
     },
-    /// Run `balance::plan` on a worker, and report `Planned`.
+    /// Run `planner::plan` on a worker, and report `Planned`.
     Plan(Box<Round>),
     /// Tell a leaving task that it can stop: its last slice has moved, or no task is left to take
     /// its slices.

@@ -1,5 +1,5 @@
-//! The [sticky keys](crate::model::sticky) of an owner: which of them are in use, and whether moves still
-//! wait for them.
+//! The [sticky keys](crate::model::sticky) of an owner: which of them are in use, and whether moves
+//! still wait for them.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
