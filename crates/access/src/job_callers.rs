@@ -2,6 +2,7 @@
 //! no access file.
 
 use std::collections::BTreeSet;
+use std::str::FromStr;
 use std::sync::Arc;
 
 use mandoline_core::model::name::JobName;
@@ -77,17 +78,22 @@ pub fn job_callers(message: pb::JobCallers, job: &JobName) -> Option<CallerList>
 }
 
 fn named_caller(caller: pb::JobCaller, job: &JobName) -> Result<NamedCaller, CallersError> {
-    let may_call = || -> Result<Right, _> { format!("call {job}").parse() };
+    let may_call = || format!("call {job}").parse::<Right>();
     Ok(NamedCaller {
-        name: caller.name,
-        certificates: caller
-            .certificates
-            .iter()
-            .map(|name| name.parse())
-            .collect::<Result<_, _>>()?,
-        tokens: caller.tokens.iter().map(|token| token.parse()).collect::<Result<_, _>>()?,
+        certificates: valid_entries(&caller.certificates, &caller.name),
+        tokens: valid_entries(&caller.tokens, &caller.name),
         may: caller.may_call.then(may_call).transpose()?.into_iter().collect(),
+        name: caller.name,
     })
+}
+
+/// Parses a caller's names or tokens, and skips those that prove nobody. An assigner of 0.1.1 sends
+/// them on. The caller's other entries must still count, also to keep it out of a wildcard.
+fn valid_entries<T: FromStr<Err = CallersError>>(texts: &[String], caller: &str) -> Vec<T> {
+    let report = |error: &CallersError| {
+        warn!(caller, %error, "This task ignores a name or a token: correct the access file");
+    };
+    texts.iter().filter_map(|text| text.parse().inspect_err(report).ok()).collect()
 }
 
 #[cfg(test)]
@@ -141,9 +147,15 @@ mod tests {
         }
         assert!(admits(&received, "shared", ""));
         assert_eq!(job_callers(pb::JobCallers::default(), &job), None);
-        // A later version may write tokens in another form. The others still count.
-        let mut later = message;
-        later.callers[0].tokens.push("x".to_owned());
-        assert!(admits(&job_callers(later, &job).unwrap(), "c", ""));
+
+        // An invalid entry neither locks its caller out, nor lets it in by a wildcard.
+        let mut flawed = message;
+        for caller in &mut flawed.callers {
+            caller.tokens.push(format!("{} until 2027-02-31", digest(&caller.name)));
+            caller.certificates.push(format!("DNS:{}.carts.example.org", caller.name));
+        }
+        let received = job_callers(flawed, &job).unwrap();
+        assert!(admits(&received, "c", "") && admits(&received, "", "a.carts.example.org"));
+        assert!(!admits(&received, "", "intern.carts.example.org"));
     }
 }
