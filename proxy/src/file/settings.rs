@@ -114,8 +114,9 @@ impl ProxySettings {
         Ok(settings)
     }
 
-    /// Returns the likely mistakes in the documents, and the jobs without a route. Such a job is no
-    /// error, because its route may come with a document, and the chart adds each gate's job.
+    /// Returns the likely mistakes in the documents and the paths, and the jobs without a route.
+    /// Such a job is no error, because its route may come with a document, and the chart adds each
+    /// gate's job.
     pub fn warnings(&self) -> Vec<UserError> {
         let mut warnings = self.document_warnings.clone();
         let FileSections { jobs, routes, .. } = &self.args.sections;
@@ -129,8 +130,7 @@ impl ProxySettings {
             warnings.push(suggest(failure, job.as_str(), known, Some(hint)));
         }
         for route in routes.iter().flatten() {
-            warnings
-                .extend(route.value.check_path().err().map(|failure| failure.at(route.position())));
+            warnings.extend(route.value.warning().map(|failure| failure.at(route.position())));
         }
         warnings
     }
@@ -259,11 +259,7 @@ fn read_options(path: &Path) -> Result<ProxyArgs, UserError> {
             .try_this("add routes to it, or start the proxy without --config")
             .at(path.display()));
     }
-    let options = parsed.deny_warnings()?;
-    for route in options.sections.routes.iter().flatten() {
-        route.value.check_path().map_err(|failure| failure.at(route.position()))?;
-    }
-    Ok(options)
+    parsed.deny_warnings()
 }
 
 /// Refuses settings that contradict each other about the listeners or the routes.

@@ -114,18 +114,17 @@ impl RouteSection {
         headers.collect()
     }
 
-    /// Fails for a name in braces in the path. Other routers match any text there, but this one
-    /// would match only the name with its braces.
-    pub(crate) fn check_path(&self) -> Result<(), UserError> {
-        let Some(Text(path)) = &self.path else { return Ok(()) };
+    /// Warns about a name in braces in the path. Other routers match any text there, but this one
+    /// only the name with its braces. It is no error, because such a path is valid, and one dead
+    /// route must not keep a proxy from serving all others.
+    pub(crate) fn warning(&self) -> Option<UserError> {
+        let Text(path) = self.path.as_ref()?;
         let text = path.to_string();
-        match text.split_once("/{") {
-            Some((before, after)) if after.contains('}') => {
-                Err(UserError::new(format!("path: {text:?} matches only this exact text"))
-                    .try_this(format!("write '{before}/*' to match everything below it")))
-            }
-            _ => Ok(()),
-        }
+        let (before, after) = text.split_once("/{")?;
+        after.contains('}').then(|| {
+            UserError::new(format!("path: {text:?} matches only this exact text"))
+                .try_this(format!("write '{before}/*' to match everything below it"))
+        })
     }
 
     /// Fails unless the route takes only these hosts, leads to one of these jobs or pools, and has
