@@ -14,6 +14,7 @@ use mandoline_core::model::name::{JobName, TaskName};
 use mandoline_core::model::task::{Address, Capacity, PullKey, SecretDigest, TaskInfo};
 use mandoline_core::model::user_error::UserError;
 use mandoline_distributor::connect::Connector;
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::task_labels::set_user_labels;
 use mandoline_upstream::health_check::HealthCheckSchedule;
 use tracing::{error, warn};
@@ -180,7 +181,7 @@ impl AgentContext {
 
     /// Returns the servers that are registered and not leaving.
     pub(crate) fn serving(&self) -> MutexGuard<'_, BTreeMap<TaskName, ServingTask>> {
-        self.serving.lock().expect("no holder of this lock panics")
+        lock(&self.serving)
     }
 
     /// Returns the agent's exit code: that of its server, or 1 if the stop has lost work.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use mandoline_cli_support::shutdown_signal;
 use mandoline_core::model::user_error::UserError;
+use mandoline_plumbing::lock::lock;
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -44,7 +45,7 @@ impl StopNotice {
     }
 
     fn given_at(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.0.lock().expect("no holder of this lock panics")
+        lock(&self.0)
     }
 }
 

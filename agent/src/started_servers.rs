@@ -17,6 +17,7 @@ use futures_util::future::OptionFuture;
 use mandoline_cli_support::server_defaults::LINGER;
 use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::UserError;
+use mandoline_plumbing::lock::lock;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -167,7 +168,7 @@ impl StartedServers {
                 self.stopping.cancel();
             }
         }
-        self.exit.lock().expect("no holder of this lock panics").clone()
+        lock(&self.exit).clone()
     }
 
     /// Returns all servers, the oldest first.
@@ -249,7 +250,7 @@ impl StartedServers {
             list.retain(|other| !Arc::ptr_eq(other, server));
             if list.iter().all(|other| other.stop.is_cancelled()) || self.stopping.is_cancelled() {
                 let result = result.map(|code| server.agent.exit_code(code));
-                let mut exit = self.exit.lock().expect("no holder of this lock panics");
+                let mut exit = lock(&self.exit);
                 if *exit == Ok(ExitCode::SUCCESS) {
                     *exit = result;
                 }

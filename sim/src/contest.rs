@@ -7,6 +7,8 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
+use mandoline_plumbing::lock::lock;
+
 use crate::fleet::FleetMember;
 use crate::interval::Interval;
 use crate::percentile::Percentiles;
@@ -141,7 +143,7 @@ impl Contest<'_> {
     ) -> T {
         let helpers = self.threads.min(runs.len() + 1).saturating_sub(1);
         let waiting = Mutex::new(runs.iter_mut());
-        let take = || waiting.lock().expect("no thread dies with the lock").next();
+        let take = || lock(&waiting).next();
         let work = || {
             while let Some(run) = take() {
                 run.round(round, forced, self.clock);

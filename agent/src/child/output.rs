@@ -5,6 +5,7 @@ use std::io::{self, PipeWriter, Read as _, Write};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use mandoline_plumbing::lock::lock;
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 
@@ -69,7 +70,7 @@ impl OutputTail {
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<u8>> {
-        self.bytes.lock().expect("no holder of this lock panics")
+        lock(&self.bytes)
     }
 }
 

@@ -12,6 +12,7 @@ use mandoline::http::rejection::Rejection;
 use mandoline_core::model::assignment::Assignment;
 use mandoline_core::model::reload::siblings;
 use mandoline_core::model::task::{Address, SessionId};
+use mandoline_plumbing::lock::lock;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -45,7 +46,7 @@ impl Backend {
     }
 
     fn unanswered(&self) -> MutexGuard<'_, TaskTracker> {
-        self.unanswered.lock().expect("no holder of this lock panics")
+        lock(&self.unanswered)
     }
 }
 
@@ -154,7 +155,7 @@ impl Backends {
     }
 
     fn lock(&self) -> MutexGuard<'_, Arc<[Arc<Backend>]>> {
-        self.list.lock().expect("no holder of this lock panics")
+        lock(&self.list)
     }
 }
 

@@ -14,6 +14,7 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use mandoline::key_engine::{NamedKey, UnloadReason};
 use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::chain;
+use mandoline_plumbing::lock::lock;
 use mandoline_upstream::health_check::REDIRECT_ADVICE;
 use mandoline_upstream::request_head::HOOK_MARKER;
 use serde::Deserialize;
@@ -95,7 +96,7 @@ impl Hook {
 
     /// Returns true if the last call has failed, and not long ago.
     pub(super) fn is_failing(&self) -> bool {
-        let failed_at = self.failed_at.lock().expect("no holder of this lock panics");
+        let failed_at = lock(&self.failed_at);
         failed_at.is_some_and(|at| at.elapsed() < FAILING_FOR)
     }
 
@@ -106,8 +107,7 @@ impl Hook {
         keys: &[NamedKey],
     ) -> Result<Vec<NamedKey>, HookError> {
         let result = self.call_unrecorded(reason, keys).await;
-        *self.failed_at.lock().expect("no holder of this lock panics") =
-            result.is_err().then(Instant::now);
+        *lock(&self.failed_at) = result.is_err().then(Instant::now);
         result
     }
 

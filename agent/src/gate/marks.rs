@@ -12,6 +12,7 @@ use http::header::{ETAG, HeaderMap, HeaderName, HeaderValue};
 use http::{Response, StatusCode};
 use mandoline::key_engine::StateDigest;
 use mandoline_distributor::dial::random_seed;
+use mandoline_plumbing::lock::lock;
 
 use crate::gate::key_headers::{MARK, value};
 
@@ -158,7 +159,7 @@ impl Marks {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Arc<str>, MarkedKey>> {
-        self.0.lock().expect("no holder of this lock panics")
+        lock(&self.0)
     }
 }
 

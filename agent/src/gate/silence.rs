@@ -11,6 +11,7 @@ use mandoline::Slicelet;
 use mandoline::key_engine::{Pressure, ServerState};
 use mandoline::slicelet::State;
 use mandoline_core::model::task::{Address, TaskPhase};
+use mandoline_plumbing::lock::lock;
 use mandoline_upstream::health_check::HealthCheck;
 use mandoline_upstream::health_check::HealthCheckSchedule;
 use tokio::time::{Instant, sleep, timeout};
@@ -141,7 +142,7 @@ impl SilenceWatch {
     }
 
     fn record(&self) -> MutexGuard<'_, SilenceRecord> {
-        self.record.lock().expect("no holder of this lock panics")
+        lock(&self.record)
     }
 }
 

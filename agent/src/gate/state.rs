@@ -8,6 +8,7 @@ use mandoline::key_engine::{KeyCounts, TaskStatus};
 use mandoline_core::model::work_report::ServerFaults;
 use mandoline_core::owner::canary::{Endpoint, RequestId, ResponseLog};
 use mandoline_distributor::clock::TokioClock;
+use mandoline_plumbing::lock::lock;
 use mandoline_plumbing::log_throttle::LogThrottle;
 use tokio_util::sync::CancellationToken;
 
@@ -63,16 +64,16 @@ impl GateState {
     }
 
     pub(super) fn standing(&self) -> Standing {
-        *self.standing.lock().expect("no holder of this lock panics")
+        *lock(&self.standing)
     }
 
     pub(super) fn set_standing(&self, standing: Standing) {
-        *self.standing.lock().expect("no holder of this lock panics") = standing;
+        *lock(&self.standing) = standing;
     }
 
     /// Changes the server's faults, and lets the slicelet report them.
     pub(super) fn change_faults(&self, change: impl FnOnce(&mut ServerFaults)) {
-        let mut faults = self.faults.lock().expect("no holder of this lock panics");
+        let mut faults = lock(&self.faults);
         change(&mut faults);
         if let Some(slicelet) = self.task.slicelet() {
             slicelet.report_server(*faults);
@@ -85,7 +86,7 @@ impl GateState {
     }
 
     pub(super) fn responses(&self) -> MutexGuard<'_, ResponseLog> {
-        self.responses.lock().expect("no holder of this lock panics")
+        lock(&self.responses)
     }
 
     /// Records the outcome of a request, for the trial of a reload.

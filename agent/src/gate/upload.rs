@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
+use mandoline_plumbing::lock::lock;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
@@ -33,7 +34,7 @@ impl ServerClock {
     }
 
     fn began(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.0.lock().expect("no holder of this lock panics")
+        lock(&self.0)
     }
 }
 

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::sync::Mutex;
 
 use anyhow::Context;
+use mandoline_plumbing::lock::lock;
 use tokio::net::TcpSocket;
 
 /// Finds a free port of loopback.
@@ -17,7 +18,7 @@ pub fn free_port() -> anyhow::Result<SocketAddr> {
 /// even while nothing listens there.
 pub fn free_ports_in_a_row(count: u16) -> anyhow::Result<u16> {
     static BLOCKS: Mutex<VecDeque<PortBlock>> = Mutex::new(VecDeque::new());
-    let mut blocks = BLOCKS.lock().expect("nothing panics with this lock");
+    let mut blocks = lock(&BLOCKS);
     // Each process begins elsewhere, so it seldom gets the ports of one that has just ended.
     let firsts = PORTS.step_by(BLOCK_PORTS.into());
     let total = firsts.len();

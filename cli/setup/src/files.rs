@@ -6,7 +6,7 @@ use std::path::Path;
 
 use mandoline_access::caller_token::TokenDigest;
 use mandoline_core::model::user_error::UserError;
-use mandoline_plumbing::atomic_file;
+use mandoline_plumbing::{atomic_file, text};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -26,6 +26,12 @@ pub(crate) fn write(path: &Path, text: &str, readers: Readers) -> Result<(), Use
 /// Returns the bytes of a file, if it exists.
 pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>, UserError> {
     unless_missing(fs::read(path)).map_err(cannot("read", path))
+}
+
+/// Returns the text of a file, if it exists.
+pub(crate) fn read_text(path: &Path) -> Result<Option<String>, UserError> {
+    let decode = |bytes: Vec<u8>| Ok(text::decode(&bytes)?.into_owned());
+    unless_missing(fs::read(path).and_then(decode)).map_err(cannot("read", path))
 }
 
 /// Removes a file, if it exists.

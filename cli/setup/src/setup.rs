@@ -155,8 +155,7 @@ impl SetupArgs {
     fn record_from_bundles(&self, roster: &Roster) -> Result<Option<ServiceRecord>, UserError> {
         for host in &roster.hosts {
             let file = below(&self.bundle_folder(host.address), "/etc/mandoline/service.yaml");
-            let Some(text) = files::read(&file)? else { continue };
-            let text = String::from_utf8_lossy(&text).into_owned();
+            let Some(text) = files::read_text(&file)? else { continue };
             // That file may have been edited since, or be of another cluster.
             if Service::parse(&text, "").is_ok_and(|it| it.job.name.as_str() == roster.job) {
                 return Ok(Some(ServiceRecord { number: 0, file: None, text }));
@@ -211,8 +210,8 @@ impl SetupArgs {
     }
 
     fn known_store_url(&self, service: &HostedService) -> Result<Option<String>, UserError> {
-        let text = files::read(&service.store_file(&self.dir))?.unwrap_or_default();
-        Ok(store_url::in_file_text(&String::from_utf8_lossy(&text)))
+        let text = files::read_text(&service.store_file(&self.dir))?.unwrap_or_default();
+        Ok(store_url::in_file_text(&text))
     }
 
     /// Writes all but the bundles. Only a new folder gets the CA's key.
@@ -311,7 +310,7 @@ fn read_cluster(dir: &Path) -> Result<Option<(Authority, Roster)>, UserError> {
             .try_this("restore that file. For a new cluster, give an empty --dir"));
     };
     let file = dir.join(KEY_FILE);
-    let key = files::read(&file)?.and_then(|it| Authority::from_pem(&String::from_utf8_lossy(&it)));
+    let key = files::read_text(&file)?.and_then(|it| Authority::from_pem(&it));
     match key.filter(|key| key.fingerprint() == roster.cluster) {
         Some(authority) => Ok(Some((authority, roster))),
         None => Err(UserError::new(format!("{} is missing, or of another CA", file.display()))

@@ -5,6 +5,7 @@ use std::io::{IsTerminal as _, Write as _, stderr};
 use std::sync::Mutex;
 use std::time::Duration;
 
+use mandoline_plumbing::lock::lock;
 use tokio::time::Instant;
 
 /// A progress line on stderr.
@@ -33,7 +34,7 @@ impl ProgressLine {
     /// Adds finished work. Any thread may call this.
     pub fn add(&self, amount: u64) {
         let Some(state) = &self.state else { return };
-        let mut state = state.lock().expect("drawing does not panic");
+        let mut state = lock(&state);
         state.done += amount;
         let now = Instant::now();
         if now >= state.next_draw {

@@ -6,6 +6,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use mandoline_plumbing::lock::lock;
+
 use crate::check::PropertyViolation;
 use crate::cluster::event_counts::EventCounts;
 use crate::cluster::fault_scenario::{FaultScenario, LENGTH_MIN};
@@ -104,7 +106,7 @@ impl SeedSweep {
                         }
                         let seed_run =
                             simulated_cluster::run(self.scenario, seed, self.length, false, None);
-                        report.lock().expect("adding up does not panic").add(seed, seed_run);
+                        lock(&report).add(seed, seed_run);
                         done();
                     }
                 });

@@ -68,8 +68,8 @@ pub(super) async fn check_linked_services(bundle: &Bundle) -> Result<(), UserErr
 
 /// Returns true for a linked task whose installed file lets it take requests by TLS.
 pub(super) fn has_tls(task: &TaskUnit) -> Result<bool, UserError> {
-    let options = files::read(Path::new(&task.options_file))?.unwrap_or_default();
-    Ok(String::from_utf8_lossy(&options).contains(TLS_SCHEME))
+    let options = files::read_text(Path::new(&task.options_file))?.unwrap_or_default();
+    Ok(options.contains(TLS_SCHEME))
 }
 
 /// Checks that a linked service runs no program of 0.1.1. Such a program would not start with TLS,

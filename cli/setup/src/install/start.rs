@@ -179,8 +179,8 @@ impl<'a> Starter<'a> {
         let job = job_file::parse(&yaml_file::read_text(Path::new(&file))?, &file)?;
         let file = layout.store_file();
         let has_store = self.installation.manifest.digests.contains_key(&file);
-        let text = files::read(Path::new(&file))?.filter(|_| has_store).unwrap_or_default();
-        let store_url = store_url::in_file_text(&String::from_utf8_lossy(&text));
+        let text = if has_store { files::read_text(Path::new(&file))? } else { None };
+        let store_url = text.and_then(|text| store_url::in_file_text(&text));
         Ok(InstalledService { layout, job, store_url })
     }
 
