@@ -69,7 +69,7 @@ named_enum! {
         StateLostByDrain = "state_lost_by_drain",
         /// A task has lost the state of keys, or has cut responses short.
         WorkLost = "work_lost",
-        /// A task cannot store keys, so they cannot move or their requests fail.
+        /// A task cannot save keys, so they cannot move or their requests fail.
         StoreFailing = "store_failing",
         /// A task has so many keys that it soon cannot take those of a task that stops.
         KeysNearLimit = "keys_near_limit",

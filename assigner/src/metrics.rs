@@ -339,7 +339,7 @@ const INCIDENTS: [MetricRow<IncidentCounts>; 2] = [
 const LOSSES: [MetricRow<LossCounts>; 2] = [
     MetricRow::counter(
         "mandoline_assigner_job_keys_lost",
-        "Keys whose state was not stored, as reported to this node.",
+        "Keys whose state was not saved, as reported to this node.",
         |counts| counts.keys,
     ),
     MetricRow::counter(

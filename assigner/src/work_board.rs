@@ -61,7 +61,7 @@ struct ProcessWork {
 /// The losses that tasks have reported to this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LossCounts {
-    /// Keys whose state was not stored.
+    /// Keys whose state was not saved.
     pub keys: u64,
     /// Responses that were cut short.
     pub answers: u64,
@@ -172,7 +172,7 @@ impl WorkBoard {
         current.map(|process| (process.session, part(&process.report))).collect()
     }
 
-    /// Returns the number of keys that each task has not stored.
+    /// Returns the number of keys that each task has not saved.
     pub(crate) fn loaded_keys(&self, job: &JobName) -> BTreeMap<SessionId, u64> {
         let jobs = self.lock();
         let processes = jobs.get(job).into_iter().flat_map(|job| job.processes.values());

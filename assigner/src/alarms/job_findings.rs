@@ -169,7 +169,7 @@ pub(super) fn unstable_tasks(job: &JobName, log: &IncidentLog, now: WallTime) ->
     tasks.into_iter().filter(|(_, kinds)| kinds.len() >= UNSTABLE_FROM).map(finding).collect()
 }
 
-/// Returns a finding for each task that has just lost work, and for each that cannot store keys.
+/// Returns a finding for each task that has just lost work, and for each that cannot save keys.
 pub(super) fn work_findings(
     job: &Job,
     losses: &[TaskLoss],
@@ -189,7 +189,7 @@ pub(super) fn work_findings(
             (0, _) => ("transfer slices", READ_LOGS),
             _ if info.abilities.is_keyed() => ("transfer values", READ_LOGS),
             _ => (
-                "store keys",
+                "save keys",
                 "read the task's log, which has the error of your server's hook or of the store",
             ),
         };

@@ -157,7 +157,7 @@ impl HandOffTracker {
     }
 
     /// Releases the slices of an owner with sticky keys without its consent. Such an owner has
-    /// nothing to store, and only waits until its keys are idle.
+    /// nothing to save, and only waits until its keys are idle.
     pub(crate) fn overrule_sticky(&mut self, owner: SessionId) {
         for hand_off in self.hand_offs.values_mut() {
             let Transit { from, step, .. } = hand_off.transit;

@@ -62,7 +62,7 @@ impl LossCause {
 /// Why a key cannot move yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StayReason {
-    /// Its state could not be stored.
+    /// Its state could not be saved.
     Unstored,
     /// The application says that its work on the key goes on.
     Busy,
@@ -95,7 +95,7 @@ pub struct PendingWork {
     pub answers: u64,
     /// The keys that the application calls busy.
     pub busy_keys: u64,
-    /// The keys whose state could not be stored.
+    /// The keys whose state could not be saved.
     pub unstored_keys: u64,
     /// The slices that stay because the transfer of their state has failed.
     pub unsent_slices: u64,
@@ -110,7 +110,7 @@ pub struct PendingWork {
 /// The work that a task has lost since it started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Losses {
-    /// The keys whose state was not stored.
+    /// The keys whose state was not saved.
     pub keys: u64,
     /// The slices whose state was lost. The number of their keys is unknown.
     pub slices: u64,
@@ -291,8 +291,8 @@ impl PendingWork {
             (
                 self.unstored_keys,
                 StayReason::Unstored,
-                "key that cannot be stored",
-                "keys that cannot be stored",
+                "key that cannot be saved",
+                "keys that cannot be saved",
             ),
             (self.busy_keys, StayReason::Busy, "busy key", "busy keys"),
             (self.answers, StayReason::Answering, "response", "responses"),

@@ -166,7 +166,7 @@ impl TaskStatus {
         if keys.is_empty() {
             return;
         }
-        warn!(keys = keys.len(), %cause, "Server lost keys without storing them");
+        warn!(keys = keys.len(), %cause, "Server lost keys without saving them");
         self.count_losses(&self.counts.lost_keys, keys.len() as u64);
         if let Some(slicelet) = self.slicelet() {
             slicelet.report_lost_keys_because(keys, cause);

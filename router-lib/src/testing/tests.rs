@@ -175,7 +175,7 @@ async fn an_owner_that_finishes_its_work_keeps_only_its_busy_and_unstored_keys()
     service.advance(10 * SECOND).await;
     assert!(guard.still_owned() && !guard.is_leaving() && old.owns(b"busy"));
     let waits_for = old.waits_for().unwrap();
-    assert_eq!(waits_for, "1 key that cannot be stored (unstored), and 1 response (busy)");
+    assert_eq!(waits_for, "1 key that cannot be saved (unstored), and 1 response (busy)");
 
     drop(guard);
     until(&|| new.owns(b"busy")).await;

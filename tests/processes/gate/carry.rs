@@ -146,7 +146,7 @@ fn a_slice_of_many_bytes_moves_in_batches_and_a_key_above_the_limit_stays<S: Car
     a.agent.event(STAYS, &[("why", "over 16 MiB")]);
     // A `Keyed<T>` does not name a key without a request, because its text may be a secret.
     let name = if a.server.behind_gate().is_some() { " (ann)" } else { "" };
-    until_shown(&scene, "task list", &format!("1 key that cannot be stored{name}"));
+    until_shown(&scene, "task list", &format!("1 key that cannot be saved{name}"));
     until("the other keys", || (a.server.key_count() == 1).then_some(()));
     assert_eq!(b.server.key_count(), moving.len());
     // A failed `assert_eq!` would print megabytes.
@@ -224,7 +224,7 @@ fn after_a_crash_of_its_owner_a_key_is_empty_with_an_alarm_and_never_older<S: Ca
     a.agent.signal(Signal::KILL);
     assert_eq!(add(b.address, "ann", "3"), "3");
     if b.server.behind_gate().is_some() {
-        b.agent.event("Server lost keys without storing them", &[("keys", "1")]);
+        b.agent.event("Server lost keys without saving them", &[("keys", "1")]);
     }
     until_shown(&scene, "check", "work_lost");
 }

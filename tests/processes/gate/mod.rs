@@ -129,7 +129,7 @@ fn the_answer_of_a_frozen_gate_is_cut_and_its_key_is_lost() {
     b.until_served();
     a.agent.signal(Signal::CONT);
     assert_eq!(caller.status(), 502);
-    a.agent.event("Server lost keys without storing them", &[("keys", "1")]);
+    a.agent.event("Server lost keys without saving them", &[("keys", "1")]);
     scene.until_listed(&a);
     scene.pin(&a);
     until("the key to leave b", || (b.get("/ann").status == 421).then_some(()));

@@ -111,7 +111,7 @@ fn a_key_that_is_not_stored_stays_and_is_served() {
     let headers = a.until_served();
     a.server.set_hook(HookMode::Fails);
     let printed = scene.run("task drain a --wait --within 3s");
-    assert!(printed.ends_with("waits for 1 key that cannot be stored (ann)\n"), "{printed}");
+    assert!(printed.ends_with("waits for 1 key that cannot be saved (ann)\n"), "{printed}");
     a.agent.event("Hook failed", &[("why", "POST /_unload with 500")]);
     assert_eq!(a.get("/ann").body, headers);
 

@@ -65,7 +65,7 @@ fn a_stop_that_cannot_store_a_key_counts_the_loss() {
     a.server.set_hook(HookMode::Fails);
     a.agent.signal(Signal::TERM);
     assert_eq!(a.agent.ended(), Some(1));
-    a.agent.event("Server lost keys without storing them", &[("keys", "1")]);
+    a.agent.event("Server lost keys without saving them", &[("keys", "1")]);
     assert!(scene.run("status").contains("a lost the state of 1 key"));
 }
 

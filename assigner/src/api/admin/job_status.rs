@@ -63,7 +63,7 @@ pub(super) fn job_status(
         let unstored = loaded_keys.get(session).filter(|keys| is_draining && **keys > 0);
         let waits_for = pending.get(session).and_then(|it| it.describe(shows_keys));
         let waits_for =
-            waits_for.or_else(|| Some(format!("its hook to store {} of its keys", unstored?)));
+            waits_for.or_else(|| Some(format!("its hook to evict {} of its keys", unstored?)));
         let performance = measure.map(|measure| measure.performance).unwrap_or_default();
         let moved = key_usage.get(session).map(|usage| usage.carry.moved).unwrap_or_default();
         pb::TaskStatus {

@@ -223,7 +223,7 @@ fn keys_that_the_application_keeps_back_are_served_and_retried() {
     check(&[
         ("move 0, busy 5 500, demand 5", "evict 0-99, seal 0-4 6-99, None"),
         ("pending, wait 1, fail 5", "1 busy key (0000000000000005), evict 5"),
-        ("wait 1, pending", "1 key that cannot be stored (0000000000000005)"),
+        ("wait 1, pending", "1 key that cannot be saved (0000000000000005)"),
         ("wait 1, ok", "evict 5, seal 5"),
         (
             "move 1, fail 101 102 103 104 105 106 107 108 109, wait 1",

@@ -195,7 +195,7 @@ fn print_lines(name: &str, output: PipeReader) -> io::Result<()> {
         if !line.ends_with(b"\n") {
             line.push(b'\n');
         }
-        // A server has to store its keys even after the terminal has closed.
+        // A server has to save its keys even after the terminal has closed.
         io::stdout().write_all(&line).ok();
     }
 }
