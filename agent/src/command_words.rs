@@ -9,7 +9,8 @@ use serde::de::{self, Deserialize, Deserializer, SeqAccess, Visitor};
 #[derive(Debug)]
 pub(crate) struct CommandWords {
     pub(crate) words: Vec<String>,
-    /// What the command probably does not mean. Released versions accept it, so it is no error.
+    /// What the command probably does not mean. It is no error, because a stored folder of `setup`
+    /// may have such a command.
     pub(crate) warning: Option<&'static str>,
 }
 

@@ -333,7 +333,7 @@ fn tasks_without_secret(job: &Job) -> Option<Finding> {
         about: AlarmSubject::Job(job.spec.name.clone()),
         detail: String::new(),
         what: format!("every caller with the cluster's token can end the sessions of {named}"),
-        advice: "update Mandoline in these tasks and restart them".to_owned(),
+        advice: "update Mandoline in these tasks, or make your own client send a secret".to_owned(),
     })
 }
 

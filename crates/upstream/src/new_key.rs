@@ -1,7 +1,7 @@
 //! A key that a proxy draws for a request without one, so that the server can take it as an id.
 //!
-//! Earlier proxies pass on any header of a client. So the key is the digest of a random seed, and a
-//! gate computes it from that seed. A client that forges the seed still cannot choose the key.
+//! Another proxy may pass on any header of a client. So the key is the digest of a random seed, and
+//! a gate computes it from that seed. A client that forges the seed still cannot choose the key.
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use mandoline_core::model::key_source::KeyError;
