@@ -89,7 +89,7 @@ func (r *reporter) post(ctx context.Context, source string, body []byte) error {
 	}
 	defer response.Body.Close()
 	if response.StatusCode != http.StatusAccepted { // A gRPC server answers 200 to a path that it does not know.
-		return fmt.Errorf("source %s: status %d instead of 202: check that it is the address of an assigner, a distributor or a proxy", source, response.StatusCode)
+		return fmt.Errorf("source %s: status %d instead of 202: it takes no load reports, so check its address", source, response.StatusCode)
 	}
 	return nil
 }

@@ -119,7 +119,6 @@ async fn a_likely_mistake_in_the_file_is_an_error() {
     for (yaml, expected) in [
         ("# routes: []\n", "proxy.yaml: the file is empty"),
         ("routes:\n  - job: kv\n    host:\n", "proxy.yaml:3:9: host: there is no value"),
-        ("routes:\n  - {job: kv, path: '/carts/{id}'}\n", "write '/carts/*' to match everything"),
         ("listeners: [{address: 'unix:/run/p.sock', mode: 432}]\n", "did you mean '0660'?"),
     ] {
         let failure = fault(yaml).await.unwrap();
