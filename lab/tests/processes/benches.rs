@@ -5,7 +5,6 @@
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
 use std::process::Output;
 
 use mandoline_tests::command::{assert_success, command_of, run, text};
@@ -17,7 +16,7 @@ use serde_json::Value;
 
 /// Runs the lab. It finds the binary under test beside itself.
 fn lab(args: &[&str]) -> Output {
-    command_of(Path::new(env!("CARGO_BIN_EXE_mandoline-lab")), args).output().unwrap()
+    command_of(&program().with_file_name("mandoline-lab"), args).output().unwrap()
 }
 
 /// Asserts that the lab ends with an error that contains this text.

@@ -241,6 +241,10 @@ fn pass_to_a_sibling(state: &mut ClusterState) {
         let mut info = TaskInfo::new("gate".parse().unwrap(), reload, "gate:1".parse().unwrap());
         info.secret_digest = Some(SecretDigest(7));
         info.abilities.reload = reload;
+        if reload == 0 {
+            // The stored file has this label, which means the same as none.
+            info.labels.insert("mandoline-reload".into(), "0".into());
+        }
         state.apply(Command::Register { job: job("f"), info, stopped: None }).unwrap();
         let to = Some(SessionId(state.last_session));
         let mut plan = move_all(state.jobs[&job("f")].assignment.generation, from, to);
