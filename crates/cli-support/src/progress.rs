@@ -34,7 +34,7 @@ impl ProgressLine {
     /// Adds finished work. Any thread may call this.
     pub fn add(&self, amount: u64) {
         let Some(state) = &self.state else { return };
-        let mut state = lock(&state);
+        let mut state = lock(state);
         state.done += amount;
         let now = Instant::now();
         if now >= state.next_draw {
