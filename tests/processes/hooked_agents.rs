@@ -81,7 +81,7 @@ impl Server {
         let prefix = listen_prefix(self.address);
         let listen: SocketAddr = until("the agent's command", || {
             assert!(agent.exit_status().is_none(), "{}", agent.log_tail());
-            let log = agent.log();
+            let log = agent.stderr();
             let mut starts = log.lines().filter_map(|it| it.strip_prefix(&prefix)?.parse().ok());
             starts.nth(self.serving.len())
         });

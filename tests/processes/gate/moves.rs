@@ -82,7 +82,7 @@ fn a_move_that_asks_for_no_consent_cuts_in_time_to_store_the_key() {
     assert_eq!(talk.status(), 200);
     scene.run("assignment pin rooms key:ann b");
     assert!(text(&talk.rest()).ends_with("data: hello\n\n\r\n"), "it has no last chunk");
-    until("the next owner to serve", || b.acquire(b"ann").ok());
+    drop(until("the next owner to serve", || b.acquire(b"ann").ok()));
     assert_eq!(recent_events(&a), ["moved ann"]);
 }
 
