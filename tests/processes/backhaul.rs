@@ -135,10 +135,13 @@ impl Scene {
         let id = self.near.process.id();
         // Resets the peak to the current memory (proc(5)).
         fs::write(format!("/proc/{id}/clear_refs"), "5").unwrap();
-        let before_kib = memory_kib(id, "VmRSS:").unwrap();
+        let before_kib = memory_kib(id, "RssAnon:").unwrap();
 
         assert_eq!(transfer(LARGE_BYTES).await, LARGE_BYTES);
-        let extra_kib = memory_kib(id, "VmHWM:").unwrap().saturating_sub(before_kib);
+        // The peak includes the pages of the binary, which the kernel maps as new code runs.
+        let peak_kib = memory_kib(id, "VmHWM:").unwrap();
+        let mapped_kib = ["RssFile:", "RssShmem:"].map(|field| memory_kib(id, field).unwrap());
+        let extra_kib = peak_kib.saturating_sub(before_kib + mapped_kib.iter().sum::<u64>());
         assert!(extra_kib <= EXTRA_KIB_MAX, "{extra_kib} KiB");
     }
 

@@ -29,7 +29,10 @@ async fn no_flood_takes_much_memory_or_fails_a_request_of_another_client() {
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
     let put = try_ask(proxy.address, "PUT", "/kv/flood", &"x".repeat(VALUE_BYTES)).unwrap();
     assert_eq!(put.status, 204, "{put:?}");
-    let rest_kib = memory_kib(proxy.process.id(), "VmRSS:").unwrap();
+    // The whole resident size would include the pages of the binary. The kernel maps tens of MiB of
+    // those as soon as new code runs, and how many depends on its page cache.
+    let allocated_kib = || memory_kib(proxy.process.id(), "RssAnon:").unwrap();
+    let rest_kib = allocated_kib();
 
     let mut connection = None;
     for kind in KINDS {
@@ -42,13 +45,14 @@ async fn no_flood_takes_much_memory_or_fails_a_request_of_another_client() {
             let is_served = matches!(&response, Ok(Ok(response)) if response.status == 404);
             assert!(is_served, "{}: {response:?}", kind.name);
             responses += 1;
+
+            let extra_kib = allocated_kib().saturating_sub(rest_kib);
+            assert!(extra_kib <= EXTRA_KIB_MAX, "{}: {extra_kib} KiB", kind.name);
         }
         if kind.name == "h1_bad_heads" {
             let poll = async |_: &Cluster| (flood.counts.closed.load(Relaxed) > 0).then_some(());
             cluster.until("the proxy to close a connection", TEST_TIMEOUT, poll).await.unwrap();
         }
-        let extra_kib = memory_kib(proxy.process.id(), "VmHWM:").unwrap().saturating_sub(rest_kib);
-        assert!(extra_kib <= EXTRA_KIB_MAX, "{}: {extra_kib} KiB", kind.name);
     }
 }
 
@@ -124,7 +128,7 @@ async fn send(proxy: SocketAddr, kind: &FloodKind, counts: &FloodCounts) -> io::
     }
 }
 
-/// The most memory that a flood may add. The floods take about a quarter of this.
+/// The most memory that a flood may add. All floods in a row take about half of this.
 const EXTRA_KIB_MAX: u64 = 64 << 10;
 /// Pause of a flood's connection between two pieces. A hundred pieces a second make some ten
 /// thousand frames.
