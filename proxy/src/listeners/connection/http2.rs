@@ -60,6 +60,7 @@ pub(super) async fn serve_http2(connection: ClientConnection<'_>, limits: Http2L
         received: BytesMut::new(),
         context: Rc::new(context),
         admission: StreamAdmission::new(Instant::now()),
+        streams_max: limits.streams as usize,
         timeouts,
         timers: ConnectionTimers::new(Instant::now()),
     };
@@ -71,6 +72,11 @@ pub(super) async fn serve_http2(connection: ClientConnection<'_>, limits: Http2L
         Err(end) => {
             if let Some(what) = end.count() {
                 worker.counters.count(what);
+            }
+            if matches!(end.count(), Some(CounterId::Floods)) {
+                // Hundreds of reset requests may be waiting. The client reconnects at once, so on a
+                // busy worker the queues of its former connections would pile up.
+                driver.admission.discard_waiting();
             }
             debug!(error = %end, peer = %client.address(), "Client connection broke");
             if let Http2End::Failure(failure) = end { failure } else { Failure::Closed }
@@ -118,6 +124,8 @@ struct Http2Driver {
     received: BytesMut,
     context: Rc<RequestContext>,
     admission: Rc<StreamAdmission>,
+    /// The most streams that the client may have open.
+    streams_max: usize,
     timeouts: Timeouts,
     timers: ConnectionTimers,
 }
@@ -177,6 +185,12 @@ impl Http2Driver {
             }
             if streams.connection.output().len() > UNREAD_MAX {
                 // The socket wakes this task when the client reads on.
+                return Poll::Pending;
+            }
+            if self.admission.waiting() > self.streams_max {
+                // A stream that is reset frees its place, but its request stays in the queue. So a
+                // client could send faster than its requests begin. Each round shortens the queue.
+                context.waker().wake_by_ref();
                 return Poll::Pending;
             }
 

@@ -62,6 +62,16 @@ impl StreamAdmission {
         }
     }
 
+    /// Counts the requests that have not begun. The connection stops reading if they are too many.
+    pub(crate) fn waiting(&self) -> usize {
+        self.waiting.borrow().len()
+    }
+
+    /// Drops the requests that have not begun.
+    pub(crate) fn discard_waiting(&self) {
+        drop(self.waiting.take());
+    }
+
     /// Starts a batch in each round, until the queue is empty.
     async fn run(self: Rc<Self>) {
         loop {
@@ -113,5 +123,25 @@ mod tests {
             })
             .await;
         assert_eq!(*started_requests.borrow(), (0..104).collect::<Vec<_>>());
+    }
+
+    #[tokio::test(flavor = "current_thread")]
+    async fn discarded_requests_are_freed_at_once_and_never_begin() {
+        let started = Rc::new(Cell::new(0));
+        let requests = LocalSet::new();
+        let entered = requests.enter();
+        let admission = StreamAdmission::new(Instant::now());
+        for _ in 0..400 {
+            let started = Rc::clone(&started);
+            let request = async move { started.set(started.get() + 1) };
+            admission.admit(admission.round_start.get(), request);
+        }
+        assert_eq!(admission.waiting(), 400 - AT_ONCE);
+        admission.discard_waiting();
+        assert_eq!(Rc::strong_count(&started), 1 + AT_ONCE);
+
+        drop(entered);
+        requests.await;
+        assert_eq!(started.get(), AT_ONCE);
     }
 }
