@@ -69,16 +69,16 @@ impl AdaptiveTimings {
     /// Returns true if a leader needs other timings at this distance. They need a restart, which
     /// costs its lead, and an election takes long on slow disks or a busy machine. So a leader
     /// keeps its timings as long as peers answer before the next heartbeat, or before slow disks
-    /// have written, and until shorter ones would do on all disks.
+    /// have written, and until it could replace a dead leader sooner on all disks.
     pub(crate) fn must_change_under_leader(
         self,
         round_trip: Duration,
         slow_write: Duration,
     ) -> bool {
-        let heartbeat = self.timings().heartbeat;
+        let Timings { heartbeat, election_max, .. } = self.timings();
         let next = if slow_write.is_zero() { self.adapted_to(round_trip) } else { None };
         round_trip >= heartbeat.max(slow_write)
-            || next.is_some_and(|next| next.timings().heartbeat < heartbeat)
+            || next.is_some_and(|next| next.timings().election_max < election_max)
     }
 }
 
@@ -111,7 +111,8 @@ impl RoundTrips {
     }
 }
 
-/// The round trip to a peer: the shortest of its latest response times.
+/// The round trip to a peer: the shortest of its latest response times, or zero until there are
+/// [`SAMPLES_MIN`] of them.
 #[derive(Debug, Default)]
 struct PeerDistance {
     samples: RecentTimes,
@@ -127,6 +128,9 @@ impl PeerDistance {
         if took < FAST_REPLY {
             self.last_fast_reply = Some(Instant::now());
         }
+        if self.samples.count() < SAMPLES_MIN {
+            return;
+        }
         let shortest = self.samples.shortest().unwrap_or(took);
         if !self.samples.is_full() {
             self.round_trip = shortest;
@@ -138,6 +142,9 @@ impl PeerDistance {
     }
 }
 
+/// A machine is often busy while a node starts, so the first replies of a near peer may be slow.
+/// Timings made for them would soon need a restart, which interrupts the cluster's first commands.
+const SAMPLES_MIN: usize = 3;
 /// The default timings work up to this round trip.
 const FAST_REPLY: Duration = Duration::from_millis(250);
 /// Even a process that stalls most of the time sends one fast reply within this time.
@@ -186,6 +193,8 @@ mod tests {
         let slow = near.adapted_to(ms(600)).unwrap();
         assert!(!slow.must_change_under_leader(ms(1), ms(600)), "the disks are still slow");
         assert!(slow.must_change_under_leader(ms(1), ms(0)));
+        let slightly_slow = near.adapted_to(ms(100)).unwrap();
+        assert!(!slightly_slow.must_change_under_leader(ms(1), ms(0)), "no election gets faster");
     }
 
     #[tokio::test(start_paused = true)]
@@ -212,13 +221,24 @@ mod tests {
     }
 
     #[test]
+    fn slow_first_answers_do_not_make_a_peer_a_far_one() {
+        let peers = RoundTrips::default();
+        for (took, farthest) in [(400, 0), (200, 0), (2, 2)] {
+            peers.note("peer", ms(took));
+            assert_eq!(peers.farthest(), ms(farthest));
+        }
+    }
+
+    #[test]
     fn a_late_answer_does_not_make_a_peer_a_far_one() {
         let peers = RoundTrips::default();
         for took in [900, 2, 800, 700, 600] {
             peers.note("near", ms(took));
         }
         assert_eq!(peers.farthest(), ms(2));
-        peers.note("far", ms(300));
+        for took in [320, 300, 310] {
+            peers.note("far", ms(took));
+        }
         assert_eq!(peers.farthest(), ms(300));
         peers.keep(&["near"]);
         assert_eq!(peers.farthest(), ms(2));

@@ -30,6 +30,11 @@ impl RecentTimes {
         self.0.iter().map(|(_, took)| *took).min()
     }
 
+    /// Returns the number of durations.
+    pub(crate) fn count(&self) -> usize {
+        self.0.len()
+    }
+
     /// Returns true if there are enough durations to tell a lasting delay from a single one.
     pub(crate) fn is_full(&self) -> bool {
         self.0.len() == SAMPLES_MAX
