@@ -24,8 +24,11 @@ fn dev_prints_what_works_and_stops_on_ctrl_c() {
     assert_eq!((get.status, get.body.contains("hello")), (200, true), "{get:?}");
 
     let node = dev.line("assigners ").split_whitespace().next().unwrap().parse().unwrap();
-    let ready = ask(node, "GET", "/readyz?verbose", "").expect("the node answers");
-    assert_eq!(ready.status, 200, "{ready:?}");
+    // An election may begin at any time on a busy machine.
+    let ready = until("the node to know a leader", || {
+        let ready = ask(node, "GET", "/readyz?verbose", "").expect("the node answers");
+        (ready.status == 200).then_some(ready)
+    });
     assert!(ready.body.contains("[ok] leader"), "{ready:?}");
     let metrics = ask(node, "GET", "/metrics", "").expect("the node answers");
     assert!(metrics.body.contains("mandoline_assigner_job_tasks{job=\"kv\"} 2"), "{metrics:?}");

@@ -94,15 +94,15 @@ pub(crate) async fn wait_for(
 
 /// Creates or updates the job, unless it has this spec already.
 async fn apply_job(spec: &JobSpec, client: &AssignerClient) -> Result<(), UserError> {
-    let job = &spec.name;
     let spec = pb::JobSpec::from(spec);
     let known = client.ask(pb::ListJobsRequest {}, AdminStub::list_jobs).await?;
     if known.jobs.iter().any(|status| status.spec.as_ref() == Some(&spec)) {
         return Ok(());
     }
     let request = pb::ApplyJobRequest { spec: Some(spec), if_version: None };
-    let check_command = format!("mandoline job get {job}");
-    client.change(request, &check_command, AdminStub::apply_job).await?;
+    // On a busy machine an election may interrupt the call. Nobody else changes this job yet, so
+    // it is safe to repeat the call like a read.
+    client.ask(request, AdminStub::apply_job).await?;
     Ok(())
 }
 
