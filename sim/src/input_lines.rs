@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::error::Error;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::mem;
 use std::path::{Path, PathBuf};
 
 use encoding_rs_io::DecodeReaderBytesBuilder;
@@ -62,9 +63,6 @@ pub enum InputProblem {
     /// A line is longer than `LINE_MAX_BYTES`.
     #[error("the line is longer than {LINE_MAX_BYTES} bytes: give a trace or an access log")]
     Long,
-    /// The lines end as on old Macs.
-    #[error("the lines end in CR alone: convert them, such as with `tr '\\r' '\\n'`")]
-    CarriageReturns,
     /// The file has zero bytes in its text.
     #[error(
         "this is not a text file, or it is in UTF-16 without a byte order mark: give a trace or an access log in UTF-8"
@@ -165,6 +163,8 @@ pub(crate) struct InputLines {
     compression: Option<&'static str>,
     number: u64,
     line_max_bytes: usize,
+    /// The byte that ends a line: LF, or CR as in a spreadsheet's "CSV (Macintosh)".
+    line_end: u8,
     // Lines that were read ahead and put back, in order.
     ahead: VecDeque<InputLine>,
     is_json_array: bool,
@@ -204,6 +204,7 @@ impl InputLines {
             compression,
             number: 0,
             line_max_bytes: LINE_MAX_BYTES,
+            line_end: b'\n',
             ahead,
             is_json_array: false,
             is_binary: false,
@@ -271,9 +272,6 @@ impl InputLines {
                 }
                 LineRead::Line => {
                     let text = line.bytes.trim_ascii();
-                    if line.number == 1 && !line.bytes.ends_with(b"\n") && text.contains(&b'\r') {
-                        return Err(self.error(None, InputProblem::CarriageReturns));
-                    }
                     self.is_binary |= line.number == 1 && text.contains(&0);
                     self.is_json_array |= line.number == 1 && begins_json_array(text);
                     let is_row =
@@ -312,20 +310,29 @@ impl InputLines {
     fn read_into(&mut self, line: &mut InputLine) -> io::Result<LineRead> {
         line.bytes.clear();
         line.is_cut = false;
-        let reader = &mut self.text;
+        let (reader, line_end) = (&mut self.text, self.line_end);
         // A log that was truncated while a server wrote to it begins with zeros in place of the
         // lost part.
         let zeros = skip(reader, |bytes| bytes.iter().position(|b| *b != 0))?;
         let limit = self.line_max_bytes as u64;
-        let read = reader.by_ref().take(limit).read_until(b'\n', &mut line.bytes)?;
+        let read = reader.by_ref().take(limit).read_until(line_end, &mut line.bytes)?;
         if read == 0 && !zeros.is_endless {
             return Ok(LineRead::End);
+        }
+        if let Some(last) = line.bytes.last_mut().filter(|last| **last == line_end) {
+            *last = b'\n';
+        } else if self.number == 0 && line.bytes.trim_ascii().contains(&b'\r') {
+            // The file seems to be one line with CRs in it, so these end its lines.
+            let rest = mem::replace(reader, Box::new(io::empty()));
+            self.text = Box::new(Cursor::new(mem::take(&mut line.bytes)).chain(rest));
+            self.line_end = b'\r';
+            return self.read_into(line);
         }
         self.number += 1;
         line.number = self.number;
         let mut is_endless = zeros.is_endless;
         if read == self.line_max_bytes && !line.bytes.ends_with(b"\n") {
-            let rest = skip(reader, |bytes| bytes.iter().position(|b| *b == b'\n'))?;
+            let rest = skip(reader, |bytes| bytes.iter().position(|b| *b == line_end))?;
             line.is_cut = rest.skipped > 0;
             is_endless |= rest.is_endless;
         }
@@ -356,7 +363,10 @@ struct SkippedBytes {
 }
 
 /// Skips bytes until `find` returns a position, or `ENDLESS_BYTES` are skipped.
-fn skip(reader: &mut dyn BufRead, find: fn(&[u8]) -> Option<usize>) -> io::Result<SkippedBytes> {
+fn skip(
+    reader: &mut dyn BufRead,
+    find: impl Fn(&[u8]) -> Option<usize>,
+) -> io::Result<SkippedBytes> {
     let mut skipped = 0;
     loop {
         let bytes = reader.fill_buf()?;

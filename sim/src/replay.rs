@@ -396,6 +396,7 @@ mod tests {
             ("gzip of UTF-16", gzip(&utf16("\u{feff}"))),
             ("after zeros of copytruncate", zeros),
             ("ends of lines as on Windows", windows.into_bytes()),
+            ("ends of lines as on old Macs", plain.replace('\n', "\r").into_bytes()),
             ("blank lines", format!("\n\n{plain}\n").into_bytes()),
         ] {
             let events = replay(&bytes).unwrap_or_else(|error| panic!("{name}: {error}"));

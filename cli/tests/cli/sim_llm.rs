@@ -105,6 +105,7 @@ fn untidy_files_give_the_same_results() {
         let windows = format!("\u{feff}{}", clean.replace('\n', "\r\n\r\n"));
         variants.push((clean, windows.encode_utf16().flat_map(u16::to_le_bytes).collect()));
         variants.push((clean, windows.into_bytes()));
+        variants.push((clean, clean.replace('\n', "\r").into_bytes()));
     }
     for (clean, untidy) in variants {
         assert_eq!(results(&untidy, &[]), results(clean, &[]), "{}", text(&untidy));
@@ -200,7 +201,6 @@ fn bad_input_is_refused_with_its_line() {
         (BAILIAN.replace("64", "2048"), ":3: 4 hash_ids do not fit 2048 tokens"),
         (format!("{BAILIAN}{MOONCAKE}"), ":7: chat_id is missing"),
         (MOONCAKE.replace("[7]", "[7.5]"), ":4: `hash_ids` is not valid"),
-        (BURST_GPT.replace('\n', "\r"), "trace: the lines end in CR alone"),
         (BURST_GPT.replace("19440111.0", "#VALUE!"), ":3: the timestamp is not valid"),
         (BURST_GPT.replace(",100,", ",1e99,"), ":6: `Request tokens` is not valid"),
         (BURST_GPT.replace("500,0", "500,none"), ":4: `Response tokens` is not valid"),
