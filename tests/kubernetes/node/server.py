@@ -5,6 +5,7 @@ import os
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
+from urllib.parse import unquote
 
 FORMAT = int(os.environ["FORMAT"])
 WORDS_PER_SECOND = 10
@@ -28,7 +29,7 @@ class Handler(BaseHTTPRequestHandler):
             self.send_error(411)
             return False
         self.body = self.rfile.read(int(self.headers.get("content-length", 0))).decode()
-        self.key = self.headers.get("mandoline-gate-key") or self.path.removeprefix("/_keys?key=")
+        self.key = unquote(self.headers.get("mandoline-gate-key") or self.path.removeprefix("/_keys?key="))
         self.mark, self.session = entries.get(self.key, ("", {}))
         return True
 
