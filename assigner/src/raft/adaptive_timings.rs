@@ -144,7 +144,7 @@ impl PeerDistance {
 
 /// A machine is often busy while a node starts, so the first replies of a near peer may be slow.
 /// Timings made for them would soon need a restart, which interrupts the cluster's first commands.
-const SAMPLES_MIN: usize = 3;
+pub(super) const SAMPLES_MIN: usize = 3;
 /// The default timings work up to this round trip.
 const FAST_REPLY: Duration = Duration::from_millis(250);
 /// Even a process that stalls most of the time sends one fast reply within this time.

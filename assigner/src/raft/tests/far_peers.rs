@@ -128,15 +128,3 @@ async fn a_leader_that_reaches_one_of_four_gives_way_to_that_one() {
     cluster.node(middle).propose(apply("a")).await.unwrap();
     cluster.all_have("a", 2).await;
 }
-
-#[tokio::test]
-async fn a_node_notices_that_the_leader_does_not_reach_it() {
-    let cluster = apart(3, Duration::ZERO).await;
-    let led = cluster.leader().await;
-    let cut_off = (led + 1) % 3;
-    let hears = || cluster.node(cut_off).consensus.has_leader_contact();
-    until("it to hear the leader", hears).await;
-    cluster.network.as_ref().unwrap().cut(&cluster.hosts, led, cut_off);
-    until("it to miss the leader", || !hears()).await;
-    assert!(cluster.node(led).consensus.has_leader_contact(), "the leader hears itself");
-}

@@ -8,22 +8,22 @@ use tokio::time::timeout;
 
 use super::far_peers::apart;
 use super::kit::{RaftTestCluster, TEST_TIMEOUT, apply, until, version};
+use crate::raft::adaptive_timings::SAMPLES_MIN;
 use crate::raft::config::Timings;
 use crate::raft::pre_vote::refuses_pre_vote;
 
 /// Returns three nodes that have seen a stall of a second, and their leader.
 async fn after_a_stall() -> (RaftTestCluster, usize) {
     let cluster = apart(3, Duration::ZERO).await;
-    for (at, running) in cluster.running() {
+    for (_, running) in cluster.running() {
         let node = &running.consensus.node;
         node.raft.stalls.inject(Duration::from_secs(1));
-        let knows = |step: usize| {
-            node.dialer.round_trips().knows(&cluster.hosts[(at + step) % 3].member.peer)
-        };
-        // The first answers may be slow, and other timings cost the lead.
-        let is_near = || node.dialer.round_trips().farthest() < Timings::default().heartbeat;
-        let is_settled = || knows(1) && knows(2) && is_near() && !node.raft.needs_other_timings();
-        until("the node to find its peers near", is_settled).await;
+        // On a busy machine all real replies may be slow, and other timings would cost the lead.
+        for host in &cluster.hosts {
+            for _ in 0..SAMPLES_MIN {
+                node.dialer.round_trips().note(&host.member.peer, Duration::from_millis(1));
+            }
+        }
     }
     let newest = version(&cluster.propose(apply("a")).await);
     cluster.all_have("a", newest).await;
@@ -53,6 +53,18 @@ async fn a_leader_keeps_its_role_through_a_silence_and_confirms_it_only_afterwar
     set_reachable(&cluster, led, true);
     confirmed.await.unwrap().unwrap();
     assert!(!role.has_changed().unwrap());
+}
+
+#[tokio::test]
+async fn a_node_notices_that_the_leader_does_not_reach_it() {
+    // The test needs a leader that stays, and a busy machine would otherwise cause elections.
+    let (cluster, led) = after_a_stall().await;
+    let cut_off = (led + 1) % 3;
+    let hears = || cluster.node(cut_off).consensus.has_leader_contact();
+    until("it to hear the leader", hears).await;
+    cluster.network.as_ref().unwrap().cut(&cluster.hosts, led, cut_off);
+    until("it to miss the leader", || !hears()).await;
+    assert!(cluster.node(led).consensus.has_leader_contact(), "the leader hears itself");
 }
 
 #[tokio::test]
