@@ -83,7 +83,7 @@ class Postgres:
             yield
 
     def has_blocked_save(self) -> bool:
-        waiting = "SELECT 1 FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query LIKE 'UPDATE%'"
+        waiting = "SELECT 1 FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query LIKE '%_save(%'"
         return bool(self.sql(waiting))
 
     def psql(self) -> list[str]:

@@ -54,6 +54,26 @@ impl Place {
     }
 }
 
+/// Makes two tests of each function that takes a [`Place`].
+macro_rules! with_both_databases {
+    ($($case:ident),* $(,)?) => {
+        mod sqlite {$(
+            #[tokio::test]
+            async fn $case() {
+                super::$case(&super::Place::sqlite()).await;
+            }
+        )*}
+        mod postgres {$(
+            #[tokio::test]
+            #[ignore = "needs PostgreSQL"]
+            async fn $case() {
+                super::$case(&super::Place::postgres()).await;
+            }
+        )*}
+    };
+}
+pub(crate) use with_both_databases;
+
 pub(crate) fn start_postgres() -> Postgres {
     let mut server = Postgres::create(free_address().port());
     server.start(&[]);

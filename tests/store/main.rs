@@ -4,7 +4,10 @@
 
 mod kit;
 mod statements;
+mod batches;
 mod maps;
 mod stored_values;
 mod responses;
 mod postgres;
+mod connections;
+mod urls;

@@ -1,131 +1,15 @@
-//! A real PostgreSQL that checks passwords, uses TLS, crashes, fails over, or is behind a pooler.
-
-use std::fs;
+//! A real PostgreSQL that has other users, crashes, fails over, or is behind a pooler.
 
 use mandoline::Slice;
 use mandoline::key_engine::{Row, Store as _};
 use mandoline::keyed::Keyed;
 use mandoline_store::Database;
 use mandoline_tests::command::assert_success;
-use mandoline_tests::paths::tls_file;
 use mandoline_tests::ports::free_address;
 use mandoline_tests::postgres::{Postgres, USER};
-use tokio::net::{TcpSocket, TcpStream};
 
 use crate::kit::{add_task, bound, get, job, service, set, stamp, start_postgres, until, url_of};
 use crate::statements::check_stamps;
-
-/// Opens each URL, and expects an error with this text, or none.
-async fn check_urls(cases: &[(String, Option<&str>)]) {
-    for (url, cause) in cases {
-        match (Database::open(url).await, cause) {
-            (Ok(_), None) => {}
-            (Err(error), Some(cause)) if error.to_string().contains(cause) => {
-                assert!(!error.to_string().contains("s3cret"), "{error}");
-            }
-            (result, _) => panic!("{url}: {result:?}"),
-        }
-    }
-}
-
-#[tokio::test]
-#[ignore = "needs PostgreSQL"]
-async fn a_server_that_cannot_be_used_says_why() {
-    let mut server = start_postgres();
-    let port = server.port();
-    bound(&url_of(port)).await;
-    server.run(&format!("ALTER ROLE {USER} PASSWORD 's3cret?/@'"));
-    server.crash();
-    server.write("data/pg_hba.conf", "local all all trust\nhost all all all scram-sha-256\n");
-    let url = |password: &str, database: &str| {
-        format!("postgres://{USER}:{password}@127.0.0.1:{port}/{database}")
-    };
-    let right = url("s3cret%3F%2F%40", "postgres");
-    check_urls(&[(right.clone(), Some("Connection refused"))]).await;
-
-    server.start(&[]);
-    check_urls(&[
-        (right.clone(), None),
-        (url("s3cret", "postgres"), Some("check the user and the password")),
-        (url("s3cret%3F%2F%40", "missing"), Some("create the database")),
-        (format!("{right}?sslmode=require"), Some("does not support TLS")),
-    ])
-    .await;
-
-    server.crash();
-    server.write("data/standby.signal", "");
-    server.start(&[]);
-    check_urls(&[(right, Some("does not allow writes"))]).await;
-}
-
-#[tokio::test]
-#[ignore = "needs PostgreSQL"]
-async fn a_url_with_a_dead_host_uses_the_next() {
-    // A listener with a full queue drops packets, as a host without power does.
-    let socket = TcpSocket::new_v4().unwrap();
-    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    let dead = socket.local_addr().unwrap();
-    let _listener = socket.listen(0).unwrap();
-    let _queued = TcpStream::connect(dead).await.unwrap();
-
-    let server = start_postgres();
-    check_stamps(&bound(&url_of(server.port()).replace('@', &format!("@{dead},"))).await).await;
-}
-
-#[tokio::test]
-#[ignore = "needs PostgreSQL"]
-async fn the_certificate_is_checked_as_far_as_the_url_asks() {
-    let mut server = Postgres::create(free_address().port());
-    server.write("data/server.crt", fs::read(tls_file("node.pem")).unwrap());
-    server.write("data/server.key", fs::read(tls_file("node.key")).unwrap());
-    server.write("data/pg_hba.conf", "local all all trust\nhostssl all all all trust\n");
-    server.start(&["-c", "ssl=on"]);
-    let url = url_of(server.port());
-    bound(&url).await;
-
-    let ours = format!("sslrootcert={}", tls_file("authority.pem"));
-    let foreign = format!("sslrootcert={}", tls_file("callers.pem"));
-    let other_name = url.replace("127.0.0.1", "other.example") + "?hostaddr=127.0.0.1";
-    check_urls(&[
-        (format!("{url}?sslmode=disable"), Some("no encryption")),
-        (format!("{url}?sslmode=require"), None),
-        (format!("{url}?sslmode=verify-full&{ours}"), None),
-        (format!("{url}?sslmode=require&{foreign}"), Some("invalid peer certificate")),
-        (format!("{other_name}&sslmode=verify-ca&{ours}"), None),
-        (format!("{other_name}&sslmode=verify-full&{ours}"), Some("not valid for name")),
-    ])
-    .await;
-}
-
-#[tokio::test]
-#[ignore = "needs PostgreSQL"]
-async fn a_database_on_another_host_has_to_prove_its_name() {
-    let mut server = start_postgres();
-    bound(&url_of(server.port())).await;
-    // Linux connects this address to loopback, but the store takes it for that of another host.
-    let url =
-        url_of(server.port()).replace("@127.0.0.1", ":s3cret@localhost") + "?hostaddr=0.0.0.0";
-    check_urls(&[
-        (format!("{url}&sslrootcert={}", tls_file("authority.pem")), Some("give sslmode=disable")),
-        (format!("{url}&sslmode=prefer"), Some("could turn TLS off")),
-        (format!("{url}&sslmode=disable"), None),
-    ])
-    .await;
-
-    server.crash();
-    server.write("data/server.crt", fs::read(tls_file("node.pem")).unwrap());
-    server.write("data/server.key", fs::read(tls_file("node.key")).unwrap());
-    server.start(&["-c", "ssl=on"]);
-    let ours = format!("sslrootcert={}", tls_file("authority.pem"));
-    check_urls(&[
-        (url.clone(), Some("sslrootcert")),
-        (format!("{url}&sslmode=require"), Some("sslmode=no-verify")),
-        (format!("{url}&sslmode=no-verify"), None),
-        (format!("{url}&{ours}"), None),
-        (format!("{url}&{ours}").replace("localhost", "other.example"), Some("not valid for name")),
-    ])
-    .await;
-}
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]

@@ -9,25 +9,7 @@ use mandoline_store::{BindOutcome, Database, Error, TakeOver};
 use mandoline_tests::paths::repository_path;
 use tokio::time::timeout;
 
-use crate::kit::{INCARNATION, Place, bound, job, stamp};
-
-macro_rules! with_both_databases {
-    ($($case:ident),* $(,)?) => {
-        mod sqlite {$(
-            #[tokio::test]
-            async fn $case() {
-                super::$case(&super::Place::sqlite()).await;
-            }
-        )*}
-        mod postgres {$(
-            #[tokio::test]
-            #[ignore = "needs PostgreSQL"]
-            async fn $case() {
-                super::$case(&super::Place::postgres()).await;
-            }
-        )*}
-    };
-}
+use crate::kit::{INCARNATION, Place, bound, job, stamp, with_both_databases};
 
 with_both_databases!(
     a_row_refuses_lower_stamps,
@@ -39,7 +21,7 @@ with_both_databases!(
     tables_of_format_1_are_read,
 );
 
-fn row(version: Stamp, state: &str) -> Row {
+pub(crate) fn row(version: Stamp, state: &str) -> Row {
     Row { version, state: Bytes::copy_from_slice(state.as_bytes()) }
 }
 
@@ -202,26 +184,4 @@ async fn a_new_sqlite_store_waits_for_another_writer() {
     assert!(early.is_err(), "it has not waited: {early:?}");
     other.execute_batch("ROLLBACK").unwrap();
     creation.await.unwrap();
-}
-
-#[tokio::test]
-async fn a_wrong_url_names_its_cause_and_never_the_password() {
-    for (url, cause) in [
-        ("mysql://ann:s3cret@localhost/db", "give postgres://"),
-        ("host=localhost password=s3cret", "give postgres://"),
-        ("postgres://ann:a@b?s3cret=c@localhost/db", "write %40"),
-        ("sqlite:", "give a path"),
-        ("sqlite:/no/such/folder/file", "unable to open"),
-        ("postgres://ann:s3cret@localhost:port/db", "port"),
-        ("postgres://ann:s3cret@localhost/db?sslmode=strict", "verify-full"),
-        ("postgres://ann:s3cret@localhost/db?sslmode=verify-ca", "sslrootcert"),
-        (
-            "postgres://ann:s3cret@localhost/db?sslrootcert=/no/such.pem",
-            "/no/such.pem cannot be read",
-        ),
-        ("postgres://ann:s3cret@localhost/db?pool=5", "unknown option"),
-    ] {
-        let error = Database::open(url).await.unwrap_err().to_string();
-        assert!(error.contains(cause) && !error.contains("s3cret"), "{url}: {error}");
-    }
 }

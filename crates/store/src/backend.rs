@@ -9,9 +9,9 @@
 //! `stamp` is that of the last claim or save, and `version` that of the last save. A claim leaves
 //! `version` alone, so an owner can tell whether the row is older or newer than its own copy.
 //!
-//! The first `mandoline store delete` adds a fourth table, `mandoline_deletions`, with the `job`
-//! and `key` of each request, and the time at which it `expires`. It has no state, and no reader
-//! needs it, so it is no part of the format. The same goes for `mandoline_dev_jobs`, in which
+//! `mandoline store delete` uses a fourth table, `mandoline_deletions`, with the `job` and `key` of
+//! each request, and the time at which it `expires`. It has no state, and the command creates it if
+//! need be, so it is no part of the format. The same goes for `mandoline_dev_jobs`, in which
 //! `mandoline dev` notes the bindings that it has made in PostgreSQL.
 
 use std::time::Duration;
@@ -20,6 +20,7 @@ use mandoline_core::owner::stamp::Stamp;
 use mandoline_core::owner::store::Row;
 
 use crate::error::Error;
+use crate::row_statement::{BatchResult, Check, Claim, RowRequest, Save};
 
 /// The format of the tables. A change of them needs a new number, and a migration.
 pub(crate) const FORMAT: i32 = 1;
@@ -67,13 +68,17 @@ pub(crate) trait Backend: Send + Sync + 'static {
     /// Returns the highest stamp of a job's rows.
     async fn highest_stamp(&self, job: &str) -> Result<Option<Stamp>, Error>;
 
-    /// Returns `None` if the row has a higher stamp, or if the job is not bound to the stamp.
-    async fn claim(&self, job: &str, key: &[u8], stamp: Stamp) -> Result<Option<Row>, Error>;
+    /// Gets ready for batches, once the tables are known to have this version's format.
+    async fn prepare(&self) -> Result<(), Error>;
 
-    /// Returns false if the row is missing or has a higher stamp.
-    async fn save(&self, job: &str, key: &[u8], row: Row) -> Result<bool, Error>;
+    /// A key gets `None` if its row has a higher stamp, or if the job is not bound to its stamp.
+    async fn claim(&self, job: &str, batch: &[RowRequest<Claim>]) -> BatchResult<Option<Row>>;
 
-    async fn version(&self, job: &str, key: &[u8]) -> Result<Option<Stamp>, Error>;
+    /// A key gets false if its row is missing or has a higher stamp.
+    async fn save(&self, job: &str, batch: &[RowRequest<Save>]) -> BatchResult<bool>;
+
+    /// A key without a row gets [`Stamp::ZERO`].
+    async fn check(&self, job: &str, batch: &[RowRequest<Check>]) -> BatchResult<Stamp>;
 
     async fn epoch(&self) -> Result<i64, Error>;
 

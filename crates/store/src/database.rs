@@ -4,18 +4,29 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use mandoline_core::model::name::JobName;
 use mandoline_core::owner::stamp::Stamp;
 use mandoline_core::owner::store::{Row, Store, URL_VARIABLE};
 
 use crate::backend::{Backend, DELETE_ROWS_MAX, FORMAT};
+use crate::batcher::Batcher;
 use crate::error::Error;
+use crate::row_statement::{Check, Claim, RowRequest, Save};
 
 /// A database that is set up as a store. Clones share its connections.
 #[derive(Clone)]
 pub struct Database {
     backend: Arc<dyn Backend>,
     id: Arc<str>,
+    batchers: Arc<Batchers>,
+}
+
+/// Claims and saves never share a transaction, so a flood of new keys delays no save.
+struct Batchers {
+    claims: Batcher<Claim>,
+    saves: Batcher<Save>,
+    checks: Batcher<Check>,
 }
 
 /// Whether [`Database::bind`] may take the rows of another cluster.
@@ -173,11 +184,18 @@ impl Database {
     }
 
     async fn identify(backend: Arc<dyn Backend>) -> Result<Self, Error> {
-        match backend.identity().await? {
-            Some((FORMAT, id)) => Ok(Self { backend, id: id.into() }),
-            Some((format, _)) => Err(Error::NewerFormat(format)),
-            None => Err(Error::NoTables),
-        }
+        let id = match backend.identity().await? {
+            Some((FORMAT, id)) => id.into(),
+            Some((format, _)) => return Err(Error::NewerFormat(format)),
+            None => return Err(Error::NoTables),
+        };
+        backend.prepare().await?;
+        let batchers = Arc::new(Batchers {
+            claims: Batcher::new(&backend),
+            saves: Batcher::new(&backend),
+            checks: Batcher::new(&backend),
+        });
+        Ok(Self { backend, id, batchers })
     }
 
     async fn claim_row(
@@ -186,7 +204,7 @@ impl Database {
         key: &str,
         stamp: Stamp,
     ) -> Result<Option<Row>, Error> {
-        let claim = || self.backend.claim(job.as_str(), key.as_bytes(), stamp);
+        let claim = || self.batchers.claims.run(job, request(key, 0, Claim(stamp)));
         if let Some(row) = claim().await? {
             return Ok(Some(row));
         }
@@ -211,12 +229,12 @@ impl Store for Database {
     }
 
     async fn save(&self, job: &JobName, key: &str, row: Row) -> Result<bool, String> {
-        as_text(self.backend.save(job.as_str(), key.as_bytes(), row).await)
+        let save = request(key, row.state.len(), Save { stamp: row.version, state: row.state });
+        as_text(self.batchers.saves.run(job, save).await)
     }
 
     async fn version(&self, job: &JobName, key: &str) -> Result<Stamp, String> {
-        let version = as_text(self.backend.version(job.as_str(), key.as_bytes()).await)?;
-        Ok(version.unwrap_or(Stamp::ZERO))
+        as_text(self.batchers.checks.run(job, request(key, 0, Check)).await)
     }
 
     async fn epoch(&self) -> Result<i64, String> {
@@ -258,6 +276,10 @@ async fn connect(url: &str, may_create: bool) -> Result<Arc<dyn Backend>, Error>
             "give postgres://USER:PASSWORD@HOST/DATABASE or sqlite:PATH, each of which needs its feature of the crate mandoline-store".to_owned(),
         )),
     }
+}
+
+fn request<S>(key: &str, state_bytes: usize, statement: S) -> RowRequest<S> {
+    RowRequest { key: Bytes::copy_from_slice(key.as_bytes()), state_bytes, statement }
 }
 
 fn as_text<T>(result: Result<T, Error>) -> Result<T, String> {

@@ -21,7 +21,9 @@
 //! The features `postgres` and `sqlite` are both on by default.
 
 mod error;
+mod row_statement;
 mod backend;
+mod batcher;
 #[cfg(feature = "postgres")]
 mod postgres;
 #[cfg(feature = "sqlite")]

@@ -1,6 +1,7 @@
 //! The store in an SQLite file, which the tasks of one host share.
 
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use crate::backend::{
     SAMPLE_STATE_MAX_BYTES, read_stamp,
 };
 use crate::error::Error;
+use crate::row_statement::{BatchError, BatchResult, Check, Claim, RowOutcome, RowRequest, Save};
 
 /// How long a statement waits for its turn, in this process and then for the file's lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,6 +49,8 @@ const CLAIM: &str = "
     SELECT job, ?2, ?3 FROM mandoline_jobs WHERE job = ?1 AND incarnation = substr(?3, 1, 8)
     ON CONFLICT (job, key) DO UPDATE SET stamp = ?3, used_at = unixepoch() WHERE stamp <= ?3
     RETURNING version, state";
+const SIZE: &str = "SELECT length(state) FROM mandoline_state WHERE job = ?1 AND key = ?2";
+const VERSION: &str = "SELECT version FROM mandoline_state WHERE job = ?1 AND key = ?2";
 const SAVE: &str = "
     UPDATE mandoline_state SET stamp = ?3, version = ?3, state = ?4, used_at = unixepoch()
     WHERE job = ?1 AND key = ?2 AND stamp <= ?3";
@@ -70,39 +74,66 @@ const DELETE: &str = "
     )";
 
 /// One connection is enough, because SQLite has one writer at a time.
-pub(crate) struct Sqlite(Arc<Mutex<Connection>>);
+pub(crate) struct Sqlite(Arc<Mutex<OpenFile>>);
+
+struct OpenFile {
+    connection: Connection,
+    /// The database and its write-ahead log.
+    files: [WatchedFile; 2],
+}
+
+/// SQLite goes on committing to a file that was deleted or replaced, and all of that is then lost.
+struct WatchedFile {
+    path: PathBuf,
+    /// The device and the inode, from when the file was first seen.
+    identity: Option<(u64, u64)>,
+}
 
 impl Sqlite {
     pub(crate) async fn open(path: &str, may_create: bool) -> Result<Self, Error> {
         // SQLite would take an empty path or `:memory:` for a database that ends with the process.
         let path = std::path::absolute(path.strip_prefix("//").unwrap_or(path))
             .map_err(|_| Error::Url("give a path after sqlite:".to_owned()))?;
-        let connection = blocking(move || connect(path, may_create)).await?;
-        Ok(Self(Arc::new(Mutex::new(connection))))
+        let file = spawn_blocking(move || OpenFile::open(&path, may_create)).await;
+        Ok(Self(Arc::new(Mutex::new(file.map_err(failure)?.map_err(failure)?))))
+    }
+
+    /// The outer error says that the file cannot be used.
+    async fn with_connection<R: Send + 'static>(
+        &self,
+        run: impl FnOnce(&mut Connection) -> R + Send + 'static,
+    ) -> Result<R, Error> {
+        let file = timeout(LOCK_TIMEOUT, Arc::clone(&self.0).lock_owned()).await;
+        let mut file = file.map_err(|_| failure("the file is busy"))?;
+        spawn_blocking(move || file.run(run)).await.map_err(failure)?
     }
 
     async fn read<R: Send + 'static>(
         &self,
         run: impl FnOnce(&mut Connection) -> rusqlite::Result<R> + Send + 'static,
     ) -> Result<R, Error> {
-        let connection = timeout(LOCK_TIMEOUT, Arc::clone(&self.0).lock_owned()).await;
-        let mut connection = connection.map_err(|_| failure("the file is busy"))?;
-        blocking(move || run(&mut connection)).await
+        self.with_connection(run).await?.map_err(failure)
     }
 
-    /// Runs statements in a transaction. Without one, a statement that returns rows commits when it
-    /// is dropped, and a failure of that commit would go unnoticed.
     async fn write<R: Send + 'static>(
         &self,
         run: impl FnOnce(&Connection) -> rusqlite::Result<R> + Send + 'static,
     ) -> Result<R, Error> {
-        self.read(|connection| {
-            let transaction =
-                connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-            let result = run(&transaction)?;
-            transaction.commit().map(|()| result)
-        })
-        .await
+        self.read(|connection| in_transaction(connection, run)).await
+    }
+
+    /// Runs a statement for each key of a batch, in one transaction.
+    async fn write_batch<S: Clone + Send + 'static, T: Send + 'static>(
+        &self,
+        job: &str,
+        batch: &[RowRequest<S>],
+        run: fn(&Connection, &str, &RowRequest<S>) -> rusqlite::Result<RowOutcome<T>>,
+    ) -> BatchResult<T> {
+        let job = job.to_owned();
+        let batch = batch.to_vec();
+        let run_all = move |db: &Connection| batch.iter().map(|it| run(db, &job, it)).collect();
+        let result = self.with_connection(|connection| in_transaction(connection, run_all)).await;
+        result.map_err(BatchError::Database)?.map_err(batch_failure)
     }
 
     /// The switch asks for the write lock while it holds a read lock. If another connection has the
@@ -175,37 +206,30 @@ impl Backend for Sqlite {
         stamp.as_deref().map(read_stamp).transpose()
     }
 
-    async fn claim(&self, job: &str, key: &[u8], stamp: Stamp) -> Result<Option<Row>, Error> {
-        let values = (job.to_owned(), key.to_vec(), stamp.to_be_bytes());
-        let claim = move |db: &Connection| {
-            db.prepare(CLAIM)?.query_row(values, |row| row.try_into()).optional()
-        };
-        let Some((version, state)): Option<(Vec<u8>, Vec<u8>)> = self.write(claim).await? else {
-            return Ok(None);
-        };
-        Ok(Some(Row { version: read_stamp(&version)?, state: state.into() }))
+    async fn prepare(&self) -> Result<(), Error> {
+        Ok(())
     }
 
-    async fn save(&self, job: &str, key: &[u8], row: Row) -> Result<bool, Error> {
+    async fn claim(&self, job: &str, batch: &[RowRequest<Claim>]) -> BatchResult<Option<Row>> {
+        self.write_batch(job, batch, claim_row).await
+    }
+
+    async fn save(&self, job: &str, batch: &[RowRequest<Save>]) -> BatchResult<bool> {
+        self.write_batch(job, batch, save_row).await
+    }
+
+    async fn check(&self, job: &str, batch: &[RowRequest<Check>]) -> BatchResult<Stamp> {
         let job = job.to_owned();
-        let key = key.to_vec();
-        let save = move |db: &Connection| {
-            db.execute(SAVE, params![job, key, row.version.to_be_bytes(), &row.state[..]])
+        let batch = batch.to_vec();
+        let check_all = move |db: &mut Connection| -> rusqlite::Result<_> {
+            batch.iter().map(|it| check_row(db, &job, it)).collect()
         };
-        Ok(self.write(save).await? == 1)
+        self.with_connection(check_all).await.map_err(BatchError::Database)?.map_err(batch_failure)
     }
 
-    async fn version(&self, job: &str, key: &[u8]) -> Result<Option<Stamp>, Error> {
-        let query = "SELECT version FROM mandoline_state WHERE job = ?1 AND key = ?2";
-        let values = (job.to_owned(), key.to_vec());
-        let version: Option<Vec<u8>> =
-            self.read(move |db| db.query_row(query, values, |row| row.get(0)).optional()).await?;
-        version.as_deref().map(read_stamp).transpose()
-    }
-
-    /// A file has no failover, and its tasks end with its host.
+    /// A file has no failover, and its tasks end with its host. The call fails if the file is gone.
     async fn epoch(&self) -> Result<i64, Error> {
-        Ok(0)
+        self.with_connection(|_| 0).await
     }
 
     async fn delete_empty_rows(&self, job: &str) -> Result<u64, Error> {
@@ -278,19 +302,114 @@ impl Backend for Sqlite {
     }
 }
 
-fn connect(path: PathBuf, may_create: bool) -> rusqlite::Result<Connection> {
-    let mut flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    flags.set(OpenFlags::SQLITE_OPEN_CREATE, may_create);
-    let connection = Connection::open_with_flags(path, flags)?;
-    connection.busy_timeout(LOCK_TIMEOUT)?;
-    connection.pragma_update(None, "synchronous", "full")?;
-    Ok(connection)
+impl OpenFile {
+    fn open(path: &Path, may_create: bool) -> rusqlite::Result<Self> {
+        let mut flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+        flags.set(OpenFlags::SQLITE_OPEN_CREATE, may_create);
+        let connection = Connection::open_with_flags(path, flags)?;
+        connection.busy_timeout(LOCK_TIMEOUT)?;
+        connection.pragma_update(None, "synchronous", "full")?;
+        // On macOS, a plain sync leaves the data in the disk's cache.
+        connection.pragma_update(None, "fullfsync", true)?;
+
+        // SQLite follows symbolic links, and puts the log beside their target.
+        let database = connection.path().map_or_else(|| path.to_owned(), PathBuf::from);
+        let mut log = database.clone().into_os_string();
+        log.push("-wal");
+        Ok(Self { connection, files: [database, log.into()].map(WatchedFile::new) })
+    }
+
+    /// Checks the files before, so that nothing goes into the log of another database, and
+    /// afterwards, so that a result counts only if it is in the right one.
+    fn run<R>(&mut self, run: impl FnOnce(&mut Connection) -> R) -> Result<R, Error> {
+        self.files.iter_mut().try_for_each(WatchedFile::check)?;
+        let result = run(&mut self.connection);
+        self.files.iter_mut().try_for_each(WatchedFile::check)?;
+        Ok(result)
+    }
 }
 
-async fn blocking<R: Send + 'static>(
-    run: impl FnOnce() -> rusqlite::Result<R> + Send + 'static,
-) -> Result<R, Error> {
-    spawn_blocking(run).await.map_err(failure)?.map_err(failure)
+impl WatchedFile {
+    fn new(path: PathBuf) -> Self {
+        Self { identity: file_identity(&path), path }
+    }
+
+    fn check(&mut self) -> Result<(), Error> {
+        let current = file_identity(&self.path);
+        self.identity = self.identity.or(current);
+        if self.identity == current {
+            return Ok(());
+        }
+        Err(Error::Database(format!(
+            "the SQLite file {} was deleted or replaced while this task used it: move it back, or restart all tasks to go on with the files that are there now",
+            self.path.display()
+        )))
+    }
+}
+
+fn file_identity(path: &Path) -> Option<(u64, u64)> {
+    path.metadata().ok().map(|it| (it.dev(), it.ino()))
+}
+
+/// Without a transaction, a statement that returns rows commits when it is dropped, and a failure
+/// of that commit would go unnoticed.
+fn in_transaction<R>(
+    connection: &mut Connection,
+    run: impl FnOnce(&Connection) -> rusqlite::Result<R>,
+) -> rusqlite::Result<R> {
+    let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+    let result = run(&transaction)?;
+    transaction.commit().map(|()| result)
+}
+
+fn claim_row(
+    db: &Connection,
+    job: &str,
+    request: &RowRequest<Claim>,
+) -> rusqlite::Result<RowOutcome<Option<Row>>> {
+    let key = &request.key[..];
+    let size: Option<u32> = db.prepare(SIZE)?.query_row((job, key), |row| row.get(0)).optional()?;
+    if let Some(size) = size.map(|it| it as usize).filter(|it| *it > request.room_bytes()) {
+        return Ok(RowOutcome::Larger(size));
+    }
+
+    let values = (job, key, request.statement.0.to_be_bytes());
+    let row: Option<(Vec<u8>, Vec<u8>)> =
+        db.prepare(CLAIM)?.query_row(values, |row| row.try_into()).optional()?;
+    let row =
+        row.map(|(version, state)| Ok(Row { version: read_stamp(&version)?, state: state.into() }));
+    Ok(RowOutcome::Done(row.transpose()))
+}
+
+fn save_row(
+    db: &Connection,
+    job: &str,
+    request: &RowRequest<Save>,
+) -> rusqlite::Result<RowOutcome<bool>> {
+    let Save { stamp, state } = &request.statement;
+    let values = (job, &request.key[..], stamp.to_be_bytes(), &state[..]);
+    Ok(RowOutcome::Done(Ok(db.prepare(SAVE)?.execute(values)? == 1)))
+}
+
+fn check_row(
+    db: &Connection,
+    job: &str,
+    request: &RowRequest<Check>,
+) -> rusqlite::Result<RowOutcome<Stamp>> {
+    let version: Option<Vec<u8>> =
+        db.prepare(VERSION)?.query_row((job, &request.key[..]), |row| row.get(0)).optional()?;
+    Ok(RowOutcome::Done(version.as_deref().map_or(Ok(Stamp::ZERO), read_stamp)))
+}
+
+fn batch_failure(error: rusqlite::Error) -> BatchError {
+    use ErrorCode::{ConstraintViolation, DatabaseCorrupt, TooBig};
+    match error.sqlite_error_code() {
+        // An error without a code is a column of the wrong type.
+        None | Some(ConstraintViolation | DatabaseCorrupt | TooBig) => {
+            BatchError::Row(failure(error))
+        }
+        Some(_) => BatchError::Database(failure(error)),
+    }
 }
 
 fn failure(cause: impl std::fmt::Display) -> Error {

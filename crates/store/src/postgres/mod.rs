@@ -3,14 +3,19 @@
 //! Each call is one unnamed statement outside of a transaction, and sets nothing for the session.
 //! So it takes one round trip, and works behind a pooler in transaction mode, such as PgBouncer.
 
+mod certificate;
 mod tls;
 mod url;
-mod connections;
+mod failure;
+mod cancel;
+mod connection;
+mod pool;
+mod batches;
 mod grants;
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use mandoline_core::owner::stamp::Stamp;
 use mandoline_core::owner::store::Row;
 use tokio_postgres::types::{FromSql, Type};
@@ -20,8 +25,12 @@ use crate::backend::{
     SAMPLE_STATE_MAX_BYTES, read_stamp,
 };
 use crate::error::Error;
-use crate::postgres::connections::{Connections, Parameter, failure};
+use crate::postgres::batches::{Batches, durably};
+use crate::postgres::connection::Parameter;
+use crate::postgres::failure::Failure;
 use crate::postgres::grants::{ACCESS, OTHERS_TABLES, REVOCATIONS, drop_default_grants};
+use crate::postgres::pool::{Pool, TIMEOUT};
+use crate::row_statement::{BatchResult, Check, Claim, RowRequest, Save};
 
 /// The index serves only the deletion of empty rows. It has a column of its own, because an index
 /// that named `state` would have to be updated at each save.
@@ -40,31 +49,12 @@ const TABLES: &str = "
     );
     CREATE INDEX ON mandoline_state (job) WHERE is_empty;";
 
-/// An expression that makes its transaction wait for the disk, even if the server or the role has
-/// `synchronous_commit = off`. It keeps any other setting, such as `remote_apply`.
-macro_rules! durably {
-    () => {
-        "CASE current_setting('synchronous_commit')
-            WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END"
-    };
-}
+/// The time for a statement that reads a whole table.
+const SLOW_TIMEOUT: Duration = Duration::from_secs(600);
 
 const REBIND: &str = concat!(
     "INSERT INTO mandoline_jobs AS j VALUES ($1, $3)
     ON CONFLICT (job) DO UPDATE SET incarnation = $3 WHERE j.incarnation = $2
-    RETURNING ",
-    durably!()
-);
-const CLAIM: &str = concat!(
-    "INSERT INTO mandoline_state AS s (job, key, stamp)
-    SELECT job, $2, $3 FROM mandoline_jobs WHERE job = $1 AND incarnation = substring($3 FOR 8)
-    ON CONFLICT (job, key) DO UPDATE SET stamp = $3, used_at = now() WHERE s.stamp <= $3
-    RETURNING version, state, ",
-    durably!()
-);
-const SAVE: &str = concat!(
-    "UPDATE mandoline_state SET stamp = $3, version = $3, state = $4, used_at = now()
-    WHERE job = $1 AND key = $2 AND stamp <= $3
     RETURNING ",
     durably!()
 );
@@ -115,12 +105,24 @@ const HOLD_FOR_DEV: &str = "
 /// The start of the server changes with each restart and each failover, also behind a pooler.
 const EPOCH: &str = "SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1e6)::bigint";
 
-pub(crate) struct Postgres(Connections);
+pub(crate) struct Postgres {
+    pool: Arc<Pool>,
+    batches: Batches,
+}
 
 impl Postgres {
     /// Checks the URL, and does not connect yet.
     pub(crate) fn new(url: &str) -> Result<Self, Error> {
-        Connections::new(url).map(Self)
+        let pool = Pool::new(url)?;
+        Ok(Self { batches: Batches::new(Arc::clone(&pool)), pool })
+    }
+
+    async fn rows(
+        &self,
+        statement: &str,
+        parameters: &[Parameter<'_>],
+    ) -> Result<Vec<tokio_postgres::Row>, Error> {
+        Ok(self.pool.query(TIMEOUT, statement, parameters).await?)
     }
 
     /// Runs a statement that returns at most one row.
@@ -129,7 +131,7 @@ impl Postgres {
         statement: &str,
         parameters: &[Parameter<'_>],
     ) -> Result<Option<tokio_postgres::Row>, Error> {
-        Ok(self.0.query(statement, parameters).await?.pop())
+        Ok(self.rows(statement, parameters).await?.pop())
     }
 
     /// Looks only in the store's schema, because the search path may also have another service's.
@@ -193,7 +195,9 @@ impl Backend for Postgres {
             END $$",
             drop_default_grants(&["mandoline_store", "mandoline_jobs", "mandoline_state"], None)
         );
-        self.row(&create, &[]).await.map(drop)
+        self.row(&create, &[]).await?;
+        // An administrator who now grants the tables to the tasks' user has to find this one too.
+        self.add_table("mandoline_deletions", DELETIONS_COLUMNS).await
     }
 
     async fn binding(&self, job: &str) -> Result<Option<Vec<u8>>, Error> {
@@ -227,31 +231,24 @@ impl Backend for Postgres {
     async fn highest_stamp(&self, job: &str) -> Result<Option<Stamp>, Error> {
         let query = "SELECT stamp FROM mandoline_state WHERE job = $1 ORDER BY stamp DESC LIMIT 1";
         // This reads all rows of the job, and only an operator waits for it.
-        let rows = self.0.query_slowly(query, &[(&job, Type::TEXT)]).await?;
-        rows.first().map(first_stamp).transpose()
+        let rows = self.pool.query(SLOW_TIMEOUT, query, &[(&job, Type::TEXT)]).await?;
+        rows.first().map(|row| read_stamp(column(row, 0)?)).transpose()
     }
 
-    async fn claim(&self, job: &str, key: &[u8], stamp: Stamp) -> Result<Option<Row>, Error> {
-        let stamp = &stamp.to_be_bytes()[..];
-        let parameters: [Parameter<'_>; _] =
-            [(&job, Type::TEXT), (&key, Type::BYTEA), (&stamp, Type::BYTEA)];
-        let Some(row) = self.row(CLAIM, &parameters).await? else { return Ok(None) };
-        let state = Bytes::copy_from_slice(column(&row, 1)?);
-        Ok(Some(Row { version: first_stamp(&row)?, state }))
+    async fn prepare(&self) -> Result<(), Error> {
+        Ok(self.batches.prepare().await?)
     }
 
-    async fn save(&self, job: &str, key: &[u8], row: Row) -> Result<bool, Error> {
-        let stamp = &row.version.to_be_bytes()[..];
-        let state = &row.state[..];
-        let parameters: [Parameter<'_>; _] =
-            [(&job, Type::TEXT), (&key, Type::BYTEA), (&stamp, Type::BYTEA), (&state, Type::BYTEA)];
-        Ok(self.row(SAVE, &parameters).await?.is_some())
+    async fn claim(&self, job: &str, batch: &[RowRequest<Claim>]) -> BatchResult<Option<Row>> {
+        self.batches.claim(job, batch).await
     }
 
-    async fn version(&self, job: &str, key: &[u8]) -> Result<Option<Stamp>, Error> {
-        let query = "SELECT version FROM mandoline_state WHERE job = $1 AND key = $2";
-        let row = self.row(query, &[(&job, Type::TEXT), (&key, Type::BYTEA)]).await?;
-        row.as_ref().map(first_stamp).transpose()
+    async fn save(&self, job: &str, batch: &[RowRequest<Save>]) -> BatchResult<bool> {
+        self.batches.save(job, batch).await
+    }
+
+    async fn check(&self, job: &str, batch: &[RowRequest<Check>]) -> BatchResult<Stamp> {
+        self.batches.check(job, batch).await
     }
 
     async fn epoch(&self) -> Result<i64, Error> {
@@ -261,7 +258,7 @@ impl Backend for Postgres {
     async fn delete_empty_rows(&self, job: &str) -> Result<u64, Error> {
         let parameters: [Parameter<'_>; _] =
             [(&job, Type::TEXT), (&i64::from(DELETE_ROWS_MAX), Type::INT8)];
-        Ok(self.0.query(DELETE_EMPTY_ROWS, &parameters).await?.len() as u64)
+        Ok(self.rows(DELETE_EMPTY_ROWS, &parameters).await?.len() as u64)
     }
 
     async fn state(&self, job: &str, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
@@ -274,11 +271,11 @@ impl Backend for Postgres {
         let [bytes, among, count] = [SAMPLE_STATE_MAX_BYTES, SAMPLE_AMONG, count].map(i64::from);
         let parameters: [Parameter<'_>; _] =
             [(&job, Type::TEXT), (&bytes, Type::INT8), (&among, Type::INT8), (&count, Type::INT8)];
-        self.0.query(SAMPLE, &parameters).await?.iter().map(|row| column(row, 0)).collect()
+        self.rows(SAMPLE, &parameters).await?.iter().map(|row| column(row, 0)).collect()
     }
 
     async fn revocations(&self) -> Result<Vec<String>, Error> {
-        self.0.query(REVOCATIONS, &[]).await?.iter().map(|row| column(row, 0)).collect()
+        self.rows(REVOCATIONS, &[]).await?.iter().map(|row| column(row, 0)).collect()
     }
 
     async fn request_deletion(&self, job: &str, key: &[u8]) -> Result<(), Error> {
@@ -295,7 +292,7 @@ impl Backend for Postgres {
             return Ok(Vec::new());
         }
         let query = "SELECT key, expires > now() FROM mandoline_deletions WHERE job = $1";
-        let rows = self.0.query(query, &[(&job, Type::TEXT)]).await?;
+        let rows = self.rows(query, &[(&job, Type::TEXT)]).await?;
         rows.iter().map(|row| Ok((column(row, 0)?, column(row, 1)?))).collect()
     }
 
@@ -313,9 +310,5 @@ impl Backend for Postgres {
 }
 
 fn column<'a, T: FromSql<'a>>(row: &'a tokio_postgres::Row, index: usize) -> Result<T, Error> {
-    row.try_get(index).map_err(|error| failure(&error))
-}
-
-fn first_stamp(row: &tokio_postgres::Row) -> Result<Stamp, Error> {
-    read_stamp(column(row, 0)?)
+    row.try_get(index).map_err(|error| Failure::Driver(error).into())
 }

@@ -1,120 +1,237 @@
-//! Reads a URL as libpq does. The driver knows all of it but the checks of certificates.
+//! Reads a URL as libpq does.
 //!
-//! By default libpq checks no certificate, so anybody on the network could take the password and
-//! all state. Here only a database on the same host goes unchecked, unless the URL insists.
+//! The driver parses each part. But it knows only some of libpq's options, and adds an option such
+//! as `port` to the URL's own where libpq replaces that. So this module sorts the options first.
 
+use std::collections::BTreeMap;
 use std::error::Error as _;
 use std::net::IpAddr;
-use std::time::Duration;
+use std::num::NonZeroU16;
 
 use percent_encoding::percent_decode_str;
 use tokio_postgres::Config;
 use tokio_postgres::config::{Host, SslMode, TargetSessionAttrs};
-use tokio_postgres_rustls::MakeRustlsConnect;
 
-use crate::postgres::tls::{Authorities, CertificateCheck};
+use crate::postgres::tls::{Authorities, ClientCertificate, TlsSettings};
 
-/// How long a host may take to accept a connection, unless the URL says otherwise. That allows for
-/// one lost packet. Without a limit, a dead host would keep the URL's next host from being tried.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// One connection has the saves, and the other one the claims and the rest. So twenty tasks leave
+/// more than half of PostgreSQL's default 100 connections free, even while it stalls.
+const DEFAULT_CONNECTION_LIMIT: usize = 2;
 
-/// Returns the settings of the connections.
-pub(super) fn parse(url: &str) -> Result<(Config, MakeRustlsConnect), String> {
-    // The rest of such a password would be read as a host or an option, and an error may quote it.
-    if url.matches('@').count() > 1 {
-        return Err(
-            "it has more than one @; write %40 for all but the one before the host".to_owned()
-        );
-    }
-
-    let (base, query) = split_query(url);
-    let mut mode = None;
-    let mut authorities = None;
-    let mut others = Vec::new();
-    for parameter in query.split('&').filter(|it| !it.is_empty()) {
-        match parameter.split_once('=') {
-            Some(("sslmode", value)) => mode = Some(value),
-            Some(("sslrootcert", "system")) => authorities = Some(Authorities::System),
-            Some(("sslrootcert", path)) => {
-                let path = percent_decode_str(path).decode_utf8_lossy();
-                authorities = Some(Authorities::File(path.as_ref().into()));
-            }
-            _ => others.push(parameter),
-        }
-    }
-
-    let config = format!("{base}?{}", others.join("&")).parse::<Config>();
-    let mut config = config.map_err(|error| match error.source() {
-        Some(cause) => format!("{cause}; special characters in a password need percent-encoding"),
-        None => error.to_string(),
-    })?;
-    let (mode, check) = tls_settings(mode, authorities, is_on_this_host(&config))?;
-    // A replica would refuse each write, and its reads may be old.
-    config.ssl_mode(mode).target_session_attrs(TargetSessionAttrs::ReadWrite);
-    if config.get_connect_timeout().is_none() {
-        config.connect_timeout(CONNECT_TIMEOUT);
-    }
-    if config.get_application_name().is_none() {
-        config.application_name("mandoline");
-    }
-    Ok((config, MakeRustlsConnect::new(check.client_config()?)))
+/// What a URL asks for.
+pub(super) struct UrlSettings {
+    /// One for each host, in the URL's order. There is at least one.
+    pub(super) hosts: Vec<Config>,
+    pub(super) tls: TlsSettings,
+    pub(super) connection_limit: usize,
 }
 
-/// Splits at the first `?` after the password.
-fn split_query(url: &str) -> (&str, &str) {
-    let host = url.find('@').unwrap_or(0);
-    url[host..].find('?').map_or((url, ""), |at| (&url[..host + at], &url[host + at + 1..]))
+/// The options after the `?`, with their values still percent-encoded. The last of a name counts.
+struct Options<'a>(BTreeMap<&'a str, &'a str>);
+
+/// The parts of a URL, without their separators.
+struct UrlParts<'a> {
+    /// `USER:PASSWORD@`, or nothing.
+    credentials: &'a str,
+    hosts: &'a str,
+    database: &'a str,
+    query: &'a str,
 }
 
-/// Returns true if all servers of the URL are on loopback or at Unix sockets.
-fn is_on_this_host(config: &Config) -> bool {
-    let is_local = |host: &Host| match host {
-        Host::Tcp(name) => {
-            name == "localhost" || name.parse().is_ok_and(|it: IpAddr| it.is_loopback())
-        }
-        Host::Unix(_) => true,
+pub(super) fn parse(url: &str) -> Result<UrlSettings, String> {
+    let parts = UrlParts::split(url);
+    // The rest of a password with an `@` is read as a host or an option, and no error may quote it.
+    if parts.hosts.contains('@') || parts.database.contains('@') {
+        return Err(STRAY_AT.to_owned());
+    }
+    parse_parts(&parts)
+        .map_err(|why| if parts.query.contains('@') { STRAY_AT.to_owned() } else { why })
+}
+
+const STRAY_AT: &str =
+    "it has an @ in the wrong place; write %40 for all but the one before the host";
+
+fn parse_parts(parts: &UrlParts<'_>) -> Result<UrlSettings, String> {
+    let mut options = Options::parse(parts.query)?;
+    let addresses = addresses(parts.hosts, &mut options)?;
+    let tls = TlsSettings::new(
+        options.take_sslmode().as_deref(),
+        options.take("sslrootcert").map(Authorities::named),
+        options.take_client_certificate()?,
+        addresses.iter().all(HostAddress::is_local),
+    )?;
+    let connection_limit = match options.take("connection_limit").map(|it| it.parse::<NonZeroU16>())
+    {
+        None => DEFAULT_CONNECTION_LIMIT,
+        Some(Ok(limit)) => limit.get().into(),
+        Some(Err(_)) => return Err("give a number from 1 as connection_limit".to_owned()),
     };
-    match config.get_hostaddrs() {
-        [] => config.get_hosts().iter().all(is_local),
-        addresses => addresses.iter().all(IpAddr::is_loopback),
+
+    let name = options.take("fallback_application_name").unwrap_or_else(|| "mandoline".to_owned());
+    let UrlParts { credentials, database, .. } = parts;
+    let mut shared =
+        by_driver(&format!("postgres://{credentials}/{database}?{}", options.rest()?))?;
+    // A replica would refuse each write, and its reads may be old.
+    shared.ssl_mode(tls.mode).target_session_attrs(TargetSessionAttrs::ReadWrite);
+    if shared.get_application_name().is_none() {
+        shared.application_name(name);
+    }
+    let hosts = addresses.iter().map(|address| address.add_to(shared.clone())).collect();
+    Ok(UrlSettings { hosts, tls, connection_limit })
+}
+
+impl<'a> UrlParts<'a> {
+    fn split(url: &'a str) -> Self {
+        let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+        // A password may have a `/` or a `?`. After both, an `@` belongs to an option.
+        let is_in_query =
+            |at: usize| rest[..at].split_once('/').is_some_and(|it| it.1.contains('?'));
+        let hosts_at = rest.find('@').filter(|at| !is_in_query(*at)).map_or(0, |at| at + 1);
+        let (credentials, rest) = rest.split_at(hosts_at);
+        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let (hosts, database) = rest.split_once('/').unwrap_or((rest, ""));
+        Self { credentials, hosts, database, query }
     }
 }
 
-/// Gives `sslmode` and `sslrootcert` their meaning.
-fn tls_settings(
-    mode: Option<&str>,
-    authorities: Option<Authorities>,
-    is_on_this_host: bool,
-) -> Result<(SslMode, CertificateCheck), String> {
-    use Authorities::System;
-    use CertificateCheck::{Issuer, IssuerAndName, Nothing};
-    Ok(match (mode, authorities) {
-        (Some("disable"), _) => (SslMode::Disable, Nothing),
-        (Some("no-verify"), _) => (SslMode::Require, Nothing),
-        (Some("verify-full"), given) | (None | Some("require"), given @ Some(System)) => {
-            (SslMode::Require, IssuerAndName(given.unwrap_or(System)))
+impl<'a> Options<'a> {
+    fn parse(query: &'a str) -> Result<Self, String> {
+        let pairs = query.split('&').filter(|it| !it.is_empty()).map(|it| it.split_once('='));
+        let options = pairs.collect::<Option<_>>();
+        options.map(Self).ok_or_else(|| "an option has no value; write it as NAME=VALUE".to_owned())
+    }
+
+    fn take(&mut self, name: &str) -> Option<String> {
+        self.0.remove(name).map(|value| percent_decode_str(value).decode_utf8_lossy().into_owned())
+    }
+
+    fn take_sslmode(&mut self) -> Option<String> {
+        // libpq takes this form for the sake of JDBC's URLs.
+        let requires = self.0.get("ssl") == Some(&"true") && self.take("ssl").is_some();
+        self.take("sslmode").or_else(|| requires.then(|| "require".to_owned()))
+    }
+
+    fn take_client_certificate(&mut self) -> Result<Option<ClientCertificate>, String> {
+        match (self.take("sslcert"), self.take("sslkey")) {
+            (Some(chain), Some(key)) => {
+                Ok(Some(ClientCertificate { chain: chain.into(), key: key.into() }))
+            }
+            (None, None) => Ok(None),
+            _ => Err("give both sslcert and sslkey, or neither".to_owned()),
         }
-        // Anybody can get a certificate from a public CA, so its signature alone proves nothing.
-        (_, Some(System)) | (Some("verify-ca"), None) => {
-            return Err("give sslmode=verify-full, or a file in sslrootcert".to_owned());
+    }
+
+    /// Returns the remaining options as a query for the driver.
+    fn rest(self) -> Result<String, String> {
+        let mut query = Vec::new();
+        for (name, value) in self.0 {
+            match (name, value) {
+                // These ask for what the store does anyway, or for something without effect on it.
+                ("client_encoding" | "target_session_attrs" | "sslcompression", _)
+                | ("gssencmode", "disable" | "prefer")
+                | ("sslsni", "1")
+                | ("ssl_min_protocol_version", "TLSv1" | "TLSv1.1" | "TLSv1.2") => {}
+                ("keepalives_count", _) => query.push(format!("keepalives_retries={value}")),
+                // The driver takes the first `@` of a URL for the end of the credentials.
+                _ if DRIVER_OPTIONS.contains(&name) => {
+                    query.push(format!("{name}={}", value.replace('@', "%40")));
+                }
+                _ => {
+                    return Err(format!(
+                        "the store does not support its option `{name}`; remove that"
+                    ));
+                }
+            }
         }
-        (Some("verify-ca" | "require"), Some(file)) => (SslMode::Require, Issuer(file)),
-        (Some("require"), None) if is_on_this_host => (SslMode::Require, Nothing),
-        (None | Some("prefer" | "allow"), file) if is_on_this_host => {
-            (SslMode::Prefer, file.map_or(Nothing, Issuer))
+        Ok(query.join("&"))
+    }
+}
+
+const DRIVER_OPTIONS: [&str; 14] = [
+    "application_name",
+    "channel_binding",
+    "connect_timeout",
+    "dbname",
+    "keepalives",
+    "keepalives_idle",
+    "keepalives_interval",
+    "keepalives_retries",
+    "load_balance_hosts",
+    "options",
+    "password",
+    "sslnegotiation",
+    "tcp_user_timeout",
+    "user",
+];
+
+/// One server of a URL. With an `ip`, the `host` is only the name for its certificate.
+struct HostAddress {
+    host: Host,
+    ip: Option<IpAddr>,
+    port: u16,
+}
+
+/// Returns the servers of a URL, whose options replace its own hosts and ports.
+fn addresses(url_hosts: &str, options: &mut Options<'_>) -> Result<Vec<HostAddress>, String> {
+    let in_url = by_driver(&format!("postgres://{url_hosts}"))?;
+    let mut given = Vec::new();
+    for name in ["host", "hostaddr", "port"] {
+        let values = options.0.remove(name).into_iter().flat_map(|list| list.split(','));
+        given.extend(values.map(|value| format!("{name}={value}")));
+    }
+    let given = by_driver(&format!("postgres://?{}", given.join("&")))?;
+
+    let ips = given.get_hostaddrs();
+    let ports = if given.get_ports().is_empty() { &in_url } else { &given }.get_ports();
+    let mut hosts =
+        if given.get_hosts().is_empty() { &in_url } else { &given }.get_hosts().to_vec();
+    if hosts.is_empty() {
+        hosts.extend(ips.iter().map(|ip| Host::Tcp(ip.to_string())));
+    }
+    if hosts.is_empty() {
+        return Err("it names no host; for a Unix socket, add ?host=FOLDER".to_owned());
+    }
+    if ![0, hosts.len()].contains(&ips.len()) || ![0, 1, hosts.len()].contains(&ports.len()) {
+        return Err("give as many values of hostaddr and port as there are hosts".to_owned());
+    }
+
+    let address = |(index, host)| HostAddress {
+        host,
+        ip: ips.get(index).copied(),
+        port: ports.get(index).or_else(|| ports.first()).copied().unwrap_or(DEFAULT_PORT),
+    };
+    Ok(hosts.into_iter().enumerate().map(address).collect())
+}
+
+const DEFAULT_PORT: u16 = 5432;
+
+impl HostAddress {
+    /// Returns true if the server is on loopback or at a Unix socket.
+    fn is_local(&self) -> bool {
+        match (&self.host, self.ip) {
+            (_, Some(ip)) => ip.is_loopback(),
+            (Host::Tcp(name), None) => {
+                name == "localhost" || name.parse().is_ok_and(|it: IpAddr| it.is_loopback())
+            }
+            (Host::Unix(_), None) => true,
         }
-        (None | Some("require"), given) => {
-            (SslMode::Require, IssuerAndName(given.unwrap_or(System)))
-        }
-        (Some(mode @ ("prefer" | "allow")), _) => {
-            return Err(format!(
-                "with sslmode={mode}, anybody on the network could turn TLS off: remove that option, or give sslmode=disable if the server has no TLS"
-            ));
-        }
-        (Some(_), _) => {
-            return Err(
-                "give verify-full, verify-ca, require, no-verify or disable as sslmode".to_owned()
-            );
-        }
+    }
+
+    fn add_to(&self, mut config: Config) -> Config {
+        match (&self.host, self.ip) {
+            // PostgreSQL has no TLS at a Unix socket, so libpq ignores `sslmode` there.
+            (Host::Unix(folder), None) => config.host_path(folder).ssl_mode(SslMode::Disable),
+            (Host::Unix(_), Some(ip)) => config.host(ip.to_string()),
+            (Host::Tcp(name), None) => config.host(name),
+            (Host::Tcp(name), Some(ip)) => config.host(name).hostaddr(ip),
+        };
+        config.port(self.port);
+        config
+    }
+}
+
+fn by_driver(url: &str) -> Result<Config, String> {
+    url.parse().map_err(|error: tokio_postgres::Error| {
+        error.source().map_or_else(|| error.to_string(), ToString::to_string)
     })
 }

@@ -1,0 +1,63 @@
+//! The statements about one key, of which a database takes many at a time.
+
+use bytes::Bytes;
+use mandoline_core::owner::stamp::Stamp;
+
+use crate::error::Error;
+
+/// A claim returns a state up to this size at once. For a larger one it reports the size, and is
+/// repeated with room for it. So a batch of claims has a bound before any size is known.
+const UNKNOWN_STATE_MAX_BYTES: usize = 32 << 10;
+
+/// One key's part of a batch.
+#[derive(Clone)]
+pub(crate) struct RowRequest<S> {
+    pub(crate) key: Bytes,
+    /// The size of the state that is sent or expected. Zero if it is unknown.
+    pub(crate) state_bytes: usize,
+    pub(crate) statement: S,
+}
+
+/// Raises a row's stamp, and returns the row. It creates a missing row.
+#[derive(Clone)]
+pub(crate) struct Claim(pub(crate) Stamp);
+
+/// Writes a state, with the stamp as its version.
+#[derive(Clone)]
+pub(crate) struct Save {
+    pub(crate) stamp: Stamp,
+    pub(crate) state: Bytes,
+}
+
+/// Reads a row's version.
+#[derive(Clone)]
+pub(crate) struct Check;
+
+/// What a batch has done for one key.
+pub(crate) enum RowOutcome<T> {
+    Done(Result<T, Error>),
+    /// Another transaction has the row, so the batch has left it out.
+    #[cfg_attr(not(feature = "postgres"), expect(dead_code))]
+    Locked,
+    /// The row's state has this size, for which the claim had no room.
+    Larger(usize),
+}
+
+/// The reason why a batch has failed as a whole. It may have taken effect all the same.
+#[derive(Clone)]
+pub(crate) enum BatchError {
+    /// One of its rows may be the cause, so a part of the batch may succeed.
+    Row(Error),
+    /// Any other batch would have failed too.
+    Database(Error),
+}
+
+/// An outcome for each request of a batch, in their order.
+pub(crate) type BatchResult<T> = Result<Vec<RowOutcome<T>>, BatchError>;
+
+impl RowRequest<Claim> {
+    /// Returns the size of the largest state that this claim may return.
+    pub(crate) fn room_bytes(&self) -> usize {
+        self.state_bytes.max(UNKNOWN_STATE_MAX_BYTES)
+    }
+}
