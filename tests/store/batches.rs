@@ -167,7 +167,7 @@ async fn a_plan_from_an_empty_table_reads_only_the_rows_of_its_keys() {
 
 #[tokio::test]
 async fn no_save_goes_into_a_file_that_was_deleted_or_replaced() {
-    for name in ["store", "store-wal"] {
+    for name in ["store", "store-wal", "store-shm"] {
         let place = Place::sqlite();
         let database = bound(&place.url()).await;
         assert_eq!(write_all(&database, &["key"], 1).await, [Ok(true)]);
@@ -176,7 +176,7 @@ async fn no_save_goes_into_a_file_that_was_deleted_or_replaced() {
 
         let is_refused = async || {
             let save = database.save(&job(), "key", row(stamp(1, 3), "lost")).await;
-            [save.err(), database.epoch().await.err()]
+            [save.err(), database.poll(&job()).await.err()]
                 .map(|why| why.is_some_and(|it| it.contains("was deleted or replaced")))
         };
         fs::rename(&file, &moved).unwrap();

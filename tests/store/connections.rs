@@ -2,6 +2,7 @@
 
 use futures_util::future::join_all;
 use mandoline::key_engine::Store as _;
+use mandoline_store::Database;
 use mandoline_tests::ports::free_address;
 use mandoline_tests::postgres::Postgres;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -21,12 +22,13 @@ async fn until_connections(server: &Postgres, condition: &str, count: &str) {
 #[ignore = "needs PostgreSQL"]
 async fn a_burst_stays_within_the_limit_and_idle_connections_close() {
     let server = start_postgres();
+    let job = job();
     for (option, limit) in [("", "2"), ("?connection_limit=3", "3")] {
         let database = bound(&(url_of(server.port()) + option)).await;
-        assert!(join_all((0..20).map(|_| database.epoch())).await.iter().all(Result::is_ok));
+        assert!(join_all((0..20).map(|_| database.poll(&job))).await.iter().all(Result::is_ok));
         assert_eq!(server.run(&format!("SELECT count(*) {OF_STORE}")), limit);
         until_connections(&server, "true", "0").await;
-        database.epoch().await.unwrap();
+        database.poll(&job).await.unwrap();
         server.run(&format!("SELECT pg_terminate_backend(pid) {OF_STORE}"));
         until_connections(&server, "true", "0").await;
     }
@@ -63,6 +65,7 @@ async fn a_commit_that_the_standby_may_lack_has_failed() {
     database.claim(&job, "key", stamp(1, 1)).await.unwrap();
     server.crash();
     server.start(&["-c", "client_min_messages=error", "-c", "synchronous_standby_names=away"]);
+    let database = Database::open(&url_of(server.port())).await.unwrap();
 
     let cancel = async {
         until_connections(&server, "wait_event = 'SyncRep'", "1").await;

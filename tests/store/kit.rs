@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use mandoline::key_engine::{Row, Stamp, Store};
+use mandoline::key_engine::{Row, Stamp, Store, StoreNews};
 use mandoline::keyed::{Error, Keyed, Value};
 use mandoline::testing::TestService;
 use mandoline::{Generation, JobName, Slice};
@@ -217,16 +217,12 @@ impl Store for Link {
         self.database()?.version(job, key).await
     }
 
-    async fn epoch(&self) -> Result<i64, String> {
-        self.database()?.epoch().await
+    async fn poll(&self, job: &JobName) -> Result<StoreNews, String> {
+        self.database()?.poll(job).await
     }
 
     async fn delete_empty_rows(&self, job: &JobName) -> Result<bool, String> {
         self.database()?.delete_empty_rows(job).await
-    }
-
-    async fn requested_deletions(&self, job: &JobName) -> Result<Vec<String>, String> {
-        self.database()?.requested_deletions(job).await
     }
 
     async fn delete(&self, job: &JobName, key: &str, stamp: Stamp) -> Result<(), String> {

@@ -1,12 +1,16 @@
 //! A real PostgreSQL that has other users, crashes, fails over, or is behind a pooler.
 
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use mandoline::Slice;
 use mandoline::key_engine::{Row, Store as _};
-use mandoline::keyed::Keyed;
+use mandoline::keyed::{Error, Keyed};
 use mandoline_store::Database;
 use mandoline_tests::command::assert_success;
 use mandoline_tests::ports::free_address;
 use mandoline_tests::postgres::{Postgres, USER};
+use mandoline_tests::wait::TEST_TIMEOUT;
+use tokio::time::timeout;
 
 use crate::kit::{add_task, bound, get, job, service, set, stamp, start_postgres, until, url_of};
 use crate::statements::check_stamps;
@@ -105,4 +109,50 @@ async fn the_statements_work_behind_a_pooler_in_transaction_mode() {
     let writes = futures_util::future::join_all(keys.iter().map(|key| set(&map, key, 2))).await;
     assert!(writes.iter().all(Result::is_ok), "{writes:?}");
     assert_eq!(server.run(r"SELECT count(*) FROM mandoline_state WHERE state = '\x02'"), "50");
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn an_overloaded_map_refuses_writes_without_an_effect_and_serves_reads() {
+    let server = start_postgres();
+    let database = bound(&url_of(server.port())).await;
+    let service = service().await;
+    let map = add_task::<u64>(&service, "task", &database).await;
+    let keys: Vec<_> = (0..70).map(|number| number.to_string()).collect();
+    for key in keys.iter().map(String::as_str).chain(["quiet"]) {
+        set(&map, key, 0).await.unwrap();
+    }
+    let begun = map.entry("begun").await.unwrap();
+    begun.update(|count| *count += 1).await.unwrap();
+
+    // Each row costs time, so the database writes ten of them a second.
+    server.run(
+        "CREATE FUNCTION nap() RETURNS trigger LANGUAGE plpgsql
+        AS 'BEGIN PERFORM pg_sleep(0.1); RETURN NULL; END';
+        CREATE TRIGGER nap AFTER UPDATE ON mandoline_state FOR EACH ROW EXECUTE FUNCTION nap()",
+    );
+    let write_until_refused = async |key: &String| {
+        let mut changes = 0;
+        loop {
+            let update = async { map.entry(key).await?.update(|it| *it += 1).await };
+            match update.await {
+                Err(Error::Overloaded) => return (key.clone(), changes),
+                Err(Error::NotLoaded) => {}
+                Ok(()) | Err(Error::NotSaved) => changes += 1,
+                Err(error) => panic!("{error}"),
+            }
+        }
+    };
+    let mut writers: FuturesUnordered<_> = keys.iter().map(write_until_refused).collect();
+    let (key, changes) = timeout(TEST_TIMEOUT, writers.next()).await.unwrap().unwrap();
+    drop(writers);
+
+    assert_eq!(get(&map, "quiet").await, Ok(0));
+    // Its request has had an effect already.
+    let second = begun.update(|count| *count += 1).now_or_never();
+    assert_ne!(second, Some(Err(Error::Overloaded)));
+
+    server.run("DROP TRIGGER nap ON mandoline_state");
+    until("the saved count", async || get(&map, &key).await == Ok(changes)).await;
+    until("a write", async || set(&map, "new", 1).await.is_ok()).await;
 }

@@ -128,10 +128,10 @@ async fn a_deletion_needs_a_request_and_a_high_stamp(place: &Place) {
         owner.delete(&job(), "key", stamp).await.unwrap();
         operator.state(&job(), "key").await.unwrap().is_none()
     };
-    assert_eq!(owner.requested_deletions(&job()).await, Ok(vec![]));
+    assert_eq!(owner.poll(&job()).await.unwrap().deletions, [""; 0]);
 
     operator.request_deletion(&job(), "key").await.unwrap();
-    assert_eq!(owner.requested_deletions(&job()).await, Ok(vec!["key".to_owned()]));
+    assert_eq!(owner.poll(&job()).await.unwrap().deletions, ["key"]);
     assert_eq!(operator.withdraw_deletion(&job(), "key").await, Ok(true));
     assert!(!is_deleted_by(stamp(2, 3)).await);
 

@@ -287,6 +287,7 @@ impl AdmissionRules {
                 if keys.engine.has_store() && named.text.len() > STORED_KEY_MAX_BYTES {
                     return Err(GateError::KeyTooLong);
                 }
+                keys.engine.admit_load(&named)?;
                 let admitted = async {
                     tokio::select! {
                         biased;
@@ -303,6 +304,10 @@ impl AdmissionRules {
         };
         let permit = permit.map_err(|_| GateError::Unloading)?.map_err(Rejection::from);
         let permit = permit.inspect_err(|why| self.note_rejection(head, caller, why))?;
+        // Only the method tells a gate whether a request is going to need a save.
+        if let Some(key_use) = permit.key_use.as_ref().filter(|_| !head.method.is_safe()) {
+            key_use.admit_write()?;
+        }
         let (permit, copy) = match keys.filter(|keys| keys.engine.carries()) {
             Some(keys) => {
                 let (permit, copy) = self.load(keys, permit, deadline).await?;

@@ -11,6 +11,7 @@ use mandoline_distributor::dial::random_seed;
 
 use crate::gate::handlers::{Handlers, PutError, UNMARKED};
 use crate::gate::key_headers::MARK;
+use crate::gate::state_body::StateBody;
 
 /// Why a server gets no keys.
 pub(crate) enum Unfit {
@@ -104,7 +105,7 @@ fn made_up_key() -> NamedKey {
     NamedKey { hash: SliceKey::of(text.as_bytes()), text: text.into() }
 }
 
-async fn get(handlers: &Handlers, key: &NamedKey) -> Result<Response<Vec<u8>>, String> {
+async fn get(handlers: &Handlers, key: &NamedKey) -> Result<Response<StateBody>, String> {
     handlers.get(&key.text, None).await.map_err(|error| error.to_string())
 }
 
@@ -125,7 +126,7 @@ async fn check_new_key(handlers: &Handlers, key: &NamedKey) -> Result<(), Unfit>
     match handlers.export(key).await {
         Ok(_) => Ok(()),
         Err(ExportError::Forgotten(_)) => {
-            let how = "does not return the header mandoline-mark of the key's PUT: keep it with the key's state, as docs/gate.md shows";
+            let how = "does not return the header mandoline-mark of the key's PUT: keep it with the key's state, and percent-decode the key in the query, as docs/gate.md shows";
             Err(handlers.failure("GET", how).into())
         }
         Err(error) => Err(error.to_string().into()),

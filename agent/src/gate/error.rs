@@ -6,6 +6,7 @@ use http::{HeaderValue, Response, StatusCode};
 use mandoline::Generation;
 use mandoline::http::headers::{BROKEN, STORE_ERROR};
 use mandoline::http::rejection::Rejection;
+use mandoline::key_engine::Overloaded;
 use mandoline::key_engine::STORED_KEY_MAX_BYTES;
 use mandoline_upstream::new_key::AmbiguousPath;
 use mandoline_upstream::request_head::InvalidHead;
@@ -56,6 +57,8 @@ pub(super) enum GateError {
     )]
     NotLoaded,
     #[error(transparent)]
+    Overloaded(#[from] Overloaded),
+    #[error(transparent)]
     NotSaved(#[from] Unsaved),
     #[error("only the gate sends the header mandoline-mark: leave it out")]
     ForgedMark,
@@ -103,9 +106,11 @@ impl GateError {
             Self::KeyTooLong => {
                 (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, Code::InvalidArgument)
             }
-            Self::Unloading | Self::SubscriptionEnded | Self::NotLoaded | Self::NotBegun => {
-                (StatusCode::SERVICE_UNAVAILABLE, Code::Unavailable)
-            }
+            Self::Unloading
+            | Self::SubscriptionEnded
+            | Self::NotLoaded
+            | Self::Overloaded(_)
+            | Self::NotBegun => (StatusCode::SERVICE_UNAVAILABLE, Code::Unavailable),
             Self::Broken | Self::Cut | Self::NotSaved(_) | Self::Forgotten => {
                 (StatusCode::BAD_GATEWAY, Code::Unavailable)
             }
@@ -121,7 +126,7 @@ impl GateError {
         };
         let cause = match self {
             Self::Broken if !is_grpc => Some(BROKEN),
-            Self::NotLoaded | Self::NotSaved(_) => Some(STORE_ERROR),
+            Self::NotLoaded | Self::Overloaded(_) | Self::NotSaved(_) => Some(STORE_ERROR),
             _ => None,
         };
         response.headers_mut().extend(cause.map(|name| (name, HeaderValue::from_static("1"))));

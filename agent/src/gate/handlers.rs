@@ -21,11 +21,13 @@ use crate::gate::hook::{ACCESS_ADVICE, HOOK_TIMEOUT, Hook};
 use crate::gate::key_headers::{MARK, set_key, set_ownership};
 use crate::gate::marks::{Mark, Marks, Presence};
 use crate::gate::state::GateState;
+use crate::gate::state_body::{StateBody, StateReader};
 
 /// The client of the handlers.
 pub(super) struct Handlers {
     pub(super) hook: Hook,
     state: Arc<GateState>,
+    reader: StateReader,
     /// It stays empty in a gate that does not carry state.
     pub(super) marks: Marks,
     /// Whether a PUT has had no response, and no call has had one since.
@@ -129,6 +131,7 @@ impl Handlers {
         Self {
             hook,
             state,
+            reader: StateReader::new(),
             marks: Marks::default(),
             has_missed_import: AtomicBool::new(false),
             has_bare_304: AtomicBool::new(false),
@@ -184,7 +187,7 @@ impl Handlers {
         &self,
         key: &str,
         etag: Option<HeaderValue>,
-    ) -> Result<Response<Vec<u8>>, ExportError> {
+    ) -> Result<Response<StateBody>, ExportError> {
         let mut head = self.request(Method::GET, key);
         if let Some(etag) = etag {
             head = head.header(header::IF_NONE_MATCH, etag);
@@ -202,32 +205,32 @@ impl Handlers {
     /// return less state than it has.
     pub(super) fn read_export(
         &self,
-        response: Response<Vec<u8>>,
+        response: Response<StateBody>,
     ) -> Result<Export<Bytes>, ExportError> {
         let (head, body) = response.into_parts();
         let has_clear_end = head.version == Version::HTTP_2
             || head.headers.contains_key(header::CONTENT_LENGTH)
             || lists(head.headers.get_all(header::TRANSFER_ENCODING), "chunked");
         let invalid = |how: &str| Err(ExportError::InvalidState(self.failure("GET", how)));
-        match head.status {
-            StatusCode::OK if body.len() > STATE_MAX_BYTES => invalid(&format!(
+        match (head.status, body) {
+            (StatusCode::OK, StateBody::TooLarge) => invalid(&format!(
                 "returns over {} MiB: make the state smaller",
                 STATE_MAX_BYTES >> 20
             )),
-            StatusCode::OK if !has_clear_end => invalid(
+            (StatusCode::OK, _) if !has_clear_end => invalid(
                 "returns 200 with neither a length nor chunks, so the gate cannot tell whether it has the whole state: send Content-Length",
             ),
-            StatusCode::OK if body.is_empty() => invalid(
+            (StatusCode::OK, StateBody::Whole(bytes)) if bytes.is_empty() => invalid(
                 "returns 200 with an empty body: respond with 204 if the key has no state, and otherwise look in the server's log for an error of its serialiser",
             ),
-            StatusCode::OK => Ok(Export::State(body.into_boxed_slice().into())),
-            StatusCode::NO_CONTENT => Ok(Export::Empty),
-            status => Err(ExportError::Failed(self.refusal("GET", status, ""))),
+            (StatusCode::OK, StateBody::Whole(bytes)) => Ok(Export::State(bytes)),
+            (StatusCode::NO_CONTENT, _) => Ok(Export::Empty),
+            (status, _) => Err(ExportError::Failed(self.refusal("GET", status, ""))),
         }
     }
 
     /// Returns true if a response describes another copy than the one that the last PUT has begun.
-    fn lacks_mark(&self, key: &str, response: &Response<Vec<u8>>) -> bool {
+    fn lacks_mark(&self, key: &str, response: &Response<StateBody>) -> bool {
         let status = response.status();
         let describes_state = status.is_success() || status == StatusCode::NOT_MODIFIED;
         describes_state && !self.marks.is_returned(key, response.headers())
@@ -244,8 +247,12 @@ impl Handlers {
         head: request::Builder,
         body: Bytes,
         within: Duration,
-    ) -> Result<Response<Vec<u8>>, String> {
-        let why = match timeout(within, self.hook.send(head, body, STATE_MAX_BYTES + 1)).await {
+    ) -> Result<Response<StateBody>, String> {
+        let exchange = async {
+            let (head, body) = self.hook.send(head, body).await?.into_parts();
+            Ok::<_, String>(Response::from_parts(head, self.reader.read(body).await?))
+        };
+        let why = match timeout(within, exchange).await {
             Ok(Ok(response)) if response.headers().contains_key("grpc-status") => {
                 "reaches a gRPC service: give the hook another port, by --hook http://127.0.0.1:PORT/PATH".to_owned()
             }

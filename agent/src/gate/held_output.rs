@@ -19,8 +19,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt as _};
 use hyper::body::Frame;
-use mandoline::key_engine::{CopyVoid, STORE_TIMEOUT, Ticket, WorkingCopy};
-use tokio::time::timeout;
+use mandoline::key_engine::{CopyVoid, STORE_TIMEOUT, SaveError, Ticket, WorkingCopy};
 
 /// The most bytes that are read ahead for one response or socket, and for all of a server. Beyond
 /// that the server's write blocks until the save, which harms only a synchronous server.
@@ -193,8 +192,8 @@ impl Hold {
         ticket: Ticket,
     ) -> Poll<Result<(), Unsaved>> {
         let wait = self.wait.get_or_insert_with(|| {
-            let saved = timeout(STORE_TIMEOUT, self.copy.clone().until_saved(ticket));
-            Box::pin(async { Ok(saved.await.map_err(|_| Unsaved::TimedOut)??) })
+            let saved = self.copy.clone().until_saved(ticket);
+            Box::pin(async { Ok(saved.await?) })
         });
         let result = ready!(wait.as_mut().poll(context));
         self.wait = None;
@@ -223,6 +222,15 @@ impl Drop for Hold {
 impl From<CopyVoid> for Unsaved {
     fn from(_: CopyVoid) -> Self {
         Self::Voided
+    }
+}
+
+impl From<SaveError> for Unsaved {
+    fn from(error: SaveError) -> Self {
+        match error {
+            SaveError::Voided => Self::Voided,
+            SaveError::TimedOut => Self::TimedOut,
+        }
     }
 }
 

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use http::uri::{Authority, PathAndQuery};
 use http::{Method, Request, Response, StatusCode, header, request};
 use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
@@ -125,7 +126,7 @@ impl Hook {
             }
         };
         head.headers_mut().and_then(|headers| headers.remove(HOOK_MARKER));
-        match timeout(HOOK_TIMEOUT, self.send(head, body, RESPONSE_MAX_BYTES)).await {
+        match timeout(HOOK_TIMEOUT, self.exchange(head, body)).await {
             Ok(Ok(response)) => Ok(response.status().is_success()),
             // Closing the connection is a refusal, too.
             Ok(Err(_)) => Ok(false),
@@ -157,8 +158,7 @@ impl Hook {
             HookError { why, has_responded }
         };
         let (head, body) = self.eviction(reason, keys);
-        let response = match timeout(HOOK_TIMEOUT, self.send(head, body, RESPONSE_MAX_BYTES)).await
-        {
+        let response = match timeout(HOOK_TIMEOUT, self.exchange(head, body)).await {
             Ok(Ok(response)) => response,
             Ok(Err(error)) => {
                 return Err(failed(format!("POST {path} got no response: {error}"), false));
@@ -209,22 +209,30 @@ impl Hook {
         }
     }
 
-    /// Sends a request, and returns the response with the first `max_bytes` of its body.
+    /// Sends a request, and returns once the head of its response has come.
     pub(super) async fn send(
         &self,
         head: request::Builder,
         body: Bytes,
-        max_bytes: usize,
-    ) -> Result<Response<Vec<u8>>, String> {
+    ) -> Result<Response<Incoming>, String> {
         let request = head.body(body.into()).map_err(|error| chain(&error))?;
         let is_post = request.method() == Method::POST;
         let client = if is_post { &self.client } else { &self.pooled_client };
-        let mut response = client.request(request).await.map_err(|error| chain(&error))?;
+        client.request(request).await.map_err(|error| chain(&error))
+    }
+
+    /// Sends a request, and returns the response with the beginning of its body.
+    async fn exchange(
+        &self,
+        head: request::Builder,
+        body: Bytes,
+    ) -> Result<Response<Vec<u8>>, String> {
+        let mut response = self.send(head, body).await?;
         let mut body = Vec::new();
         // A server may send the head before its work is done.
         while let Some(frame) = response.frame().await {
             let data = frame.map_err(|error| chain(&error))?.into_data().unwrap_or_default();
-            body.extend_from_slice(&data[..data.len().min(max_bytes - body.len())]);
+            body.extend_from_slice(&data[..data.len().min(RESPONSE_MAX_BYTES - body.len())]);
         }
         Ok(response.map(|_| body))
     }

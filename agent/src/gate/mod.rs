@@ -17,6 +17,7 @@ pub(crate) mod state;
 mod silence;
 mod workers;
 mod marks;
+mod state_body;
 mod handlers;
 pub(crate) mod contract;
 mod server_keys;

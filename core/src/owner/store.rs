@@ -14,6 +14,9 @@ pub const URL_VARIABLE: &str = "MANDOLINE_STORE";
 pub const MEMORY_ONLY: &str = "memory";
 /// The most bytes of a key in a store. PostgreSQL's index takes no entry above 2,704 bytes.
 pub const STORED_KEY_MAX_BYTES: usize = 1_024;
+/// Larger states have queues of their own, so that they delay no other key. A state of this size
+/// needs 20 ms on a link of 100 Mbit/s.
+pub const SMALL_STATE_MAX_BYTES: usize = 256 << 10;
 /// The longest wait of a request for the store. A database restarts or fails over in less.
 pub const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -40,20 +43,26 @@ pub trait Store: Send + Sync + 'static {
     /// Returns the version of a key's row, or [`Stamp::ZERO`] if there is none.
     async fn version(&self, job: &JobName, key: &str) -> Result<Stamp, String>;
 
-    /// Returns a number that changes whenever the database may have lost commits, such as the time
-    /// at which its server has started.
-    async fn epoch(&self) -> Result<i64, String>;
+    /// Asks what has happened to the database, and what operators want.
+    async fn poll(&self, job: &JobName) -> Result<StoreNews, String>;
 
     /// Deletes some rows without state that no statement has touched for a day. Returns true if
     /// there may be more.
     async fn delete_empty_rows(&self, job: &JobName) -> Result<bool, String>;
 
-    /// Returns the keys whose deletion an operator waits for.
-    async fn requested_deletions(&self, job: &JobName) -> Result<Vec<String>, String>;
-
     /// Saves an empty state, and ends the operator's request in the same transaction. Does nothing
     /// if the request is over, or if the row has a higher stamp.
     async fn delete(&self, job: &JobName, key: &str, stamp: Stamp) -> Result<(), String>;
+}
+
+/// What a task learns by polling.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoreNews {
+    /// A number that changes whenever the database may have lost commits, such as the time at which
+    /// its server has started.
+    pub epoch: i64,
+    /// The keys whose deletion an operator waits for.
+    pub deletions: Vec<String>,
 }
 
 /// A key's state in the store.

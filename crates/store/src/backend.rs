@@ -80,7 +80,8 @@ pub(crate) trait Backend: Send + Sync + 'static {
     /// A key without a row gets [`Stamp::ZERO`].
     async fn check(&self, job: &str, batch: &[RowRequest<Check>]) -> BatchResult<Stamp>;
 
-    async fn epoch(&self) -> Result<i64, Error>;
+    /// Returns the epoch, and the keys of the valid requests for a deletion.
+    async fn poll(&self, job: &str) -> Result<(i64, Vec<Vec<u8>>), Error>;
 
     /// Deletes up to [`DELETE_ROWS_MAX`] empty rows that are a day old, and returns their number.
     async fn delete_empty_rows(&self, job: &str) -> Result<u64, Error>;
@@ -97,8 +98,8 @@ pub(crate) trait Backend: Send + Sync + 'static {
     /// Adds or renews a request for a deletion.
     async fn request_deletion(&self, job: &str, key: &[u8]) -> Result<(), Error>;
 
-    /// Returns the keys of all requests, each with whether it is still valid.
-    async fn deletions(&self, job: &str) -> Result<Vec<(Vec<u8>, bool)>, Error>;
+    /// Returns true if a key has such a request, even one that has expired.
+    async fn has_deletion(&self, job: &str, key: &[u8]) -> Result<bool, Error>;
 
     /// Removes a request, and returns false if there was none.
     async fn withdraw_deletion(&self, job: &str, key: &[u8]) -> Result<bool, Error>;

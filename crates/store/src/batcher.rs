@@ -2,7 +2,7 @@
 //! database far more than a row does.
 //!
 //! A batch never waits to fill. A *lane* has one batch in flight, and its next batch takes the
-//! requests that have come meanwhile. So a lone request goes at once, and batches grow with the load.
+//! requests that have come meanwhile. So a lone request goes at once, and batches grow with load.
 //!
 //! One key must not delay the others:
 //!
@@ -18,9 +18,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use mandoline_core::model::name::JobName;
 use mandoline_core::owner::stamp::Stamp;
-use mandoline_core::owner::store::Row;
+use mandoline_core::owner::store::{Row, SMALL_STATE_MAX_BYTES};
 use mandoline_plumbing::lock::lock;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep};
 
 use crate::backend::Backend;
@@ -30,10 +30,13 @@ use crate::row_statement::{BatchError, BatchResult, Check, Claim, RowOutcome, Ro
 /// A larger batch is hardly cheaper for each key, and makes the next one wait longer.
 const BATCH_KEYS_MAX: usize = 256;
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// A larger state takes the second lane. This one needs 20 ms on a link of 100 Mbit/s.
-const SMALL_STATE_MAX_BYTES: usize = 256 << 10;
-/// A request fails if it is not sent within this time, or if its row is still locked then. A user's
-/// request waits for twice as long, which leaves time for another attempt.
+/// Batches get smaller if they take longer than this, as they do if each row costs a read from a
+/// slow disk. Otherwise all of them would time out, and an overloaded database would save nothing.
+const BATCH_TIME_MAX: Duration = Duration::from_secs(2);
+/// The cause may also be a slow commit, which takes as long for fewer keys. So this is the least.
+const BATCH_KEYS_MIN: usize = 8;
+/// A statement fails if it is not sent within this time, or if its row is still locked then. That
+/// bounds the queues, and drops the claims of callers that have given up.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause after a locked row doubles from the first to the longest. Most locks last one commit.
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
@@ -63,6 +66,8 @@ pub(crate) struct Batcher<S: Statement> {
 
 struct Lane<S: Statement> {
     backend: Arc<dyn Backend>,
+    /// The right to have a batch in flight.
+    turn: Arc<Semaphore>,
     queue: Mutex<Queue<S>>,
 }
 
@@ -70,6 +75,8 @@ struct Queue<S: Statement> {
     /// Each has a caller that waits, and callers bound their number.
     requests: VecDeque<QueuedRequest<S>>,
     has_sender: bool,
+    /// The most keys of the next batch.
+    keys_max: usize,
 }
 
 struct QueuedRequest<S: Statement> {
@@ -88,12 +95,16 @@ struct BatchSender<S: Statement> {
 }
 
 impl<S: Statement> Batcher<S> {
-    pub(crate) fn new(backend: &Arc<dyn Backend>) -> Self {
-        let lane = || {
-            let queue = Mutex::new(Queue { requests: VecDeque::new(), has_sender: false });
-            Arc::new(Lane { backend: Arc::clone(backend), queue })
+    /// The second lanes of all kinds share one turn, so that they leave a connection to the others.
+    pub(crate) fn new(backend: &Arc<dyn Backend>, second_turn: &Arc<Semaphore>) -> Self {
+        let lane = |turn| {
+            Arc::new(Lane { backend: Arc::clone(backend), turn, queue: Mutex::new(Queue::new()) })
         };
-        Self { main: lane(), second: lane(), suspects: Mutex::default() }
+        Self {
+            main: lane(Arc::new(Semaphore::new(1))),
+            second: lane(Arc::clone(second_turn)),
+            suspects: Mutex::default(),
+        }
     }
 
     /// Runs one key's statement, and returns after its commit. If the caller stops waiting before
@@ -162,19 +173,23 @@ impl<S: Statement> Lane<S> {
     async fn send_batch(&self, batch: Vec<QueuedRequest<S>>) {
         let mut parts = vec![batch];
         while let Some(mut part) = parts.pop() {
+            let _turn = self.turn.acquire().await;
             part.retain(|it| !it.reply.is_closed() && Instant::now() < it.deadline);
             let Some(first) = part.first() else { continue };
             let requests: Vec<_> = part.iter().map(|it| it.request.clone()).collect();
 
-            let replies: Vec<Reply<S>> =
-                match S::send(&*self.backend, first.job.as_str(), &requests).await {
-                    Ok(outcomes) => outcomes.into_iter().map(Ok).collect(),
-                    Err(BatchError::Row(_)) if part.len() > 1 => {
-                        parts.extend([part.split_off(part.len() / 2), part]);
-                        continue;
-                    }
-                    Err(error) => part.iter().map(|_| Err(error.clone())).collect(),
-                };
+            let began = Instant::now();
+            let result = S::send(&*self.backend, first.job.as_str(), &requests).await;
+            lock(&self.queue).note_batch(part.len(), began.elapsed());
+
+            let replies: Vec<Reply<S>> = match result {
+                Ok(outcomes) => outcomes.into_iter().map(Ok).collect(),
+                Err(BatchError::Row(_)) if part.len() > 1 => {
+                    parts.extend([part.split_off(part.len() / 2), part]);
+                    continue;
+                }
+                Err(error) => part.iter().map(|_| Err(error.clone())).collect(),
+            };
             for (request, reply) in part.into_iter().zip(replies) {
                 request.reply.send(reply).ok();
             }
@@ -183,17 +198,28 @@ impl<S: Statement> Lane<S> {
 }
 
 impl<S: Statement> Queue<S> {
+    const fn new() -> Self {
+        Self { requests: VecDeque::new(), has_sender: false, keys_max: BATCH_KEYS_MAX }
+    }
+
     /// Takes the oldest requests, up to the first that does not fit them.
     fn take_batch(&mut self) -> Option<Vec<QueuedRequest<S>>> {
         let job = &self.requests.front()?.job;
         let mut keys = HashSet::new();
         let mut bytes = 0;
-        let fitting = self.requests.iter().take(BATCH_KEYS_MAX).take_while(|next| {
+        let fitting = self.requests.iter().take(self.keys_max).take_while(|next| {
             bytes += next.request.state_bytes;
             next.job == *job && bytes <= BATCH_BYTES_MAX && keys.insert(&next.request.key)
         });
         let count = fitting.count().max(1);
         Some(self.requests.drain(..count).collect())
+    }
+
+    /// Sizes the next batches by this one. A quick batch is no reason to make them smaller.
+    fn note_batch(&mut self, keys: usize, took: Duration) {
+        let fitting = (keys as f64 * BATCH_TIME_MAX.div_duration_f64(took)) as usize;
+        let wanted = if took > BATCH_TIME_MAX { fitting } else { fitting.max(self.keys_max) };
+        self.keys_max = wanted.clamp(BATCH_KEYS_MIN, BATCH_KEYS_MAX);
     }
 }
 
@@ -217,7 +243,7 @@ impl<S: Statement> BatchSender<S> {
 impl<S: Statement> Drop for BatchSender<S> {
     fn drop(&mut self) {
         if !self.has_ended {
-            *lock(&self.lane.queue) = Queue { requests: VecDeque::new(), has_sender: false };
+            *lock(&self.lane.queue) = Queue::new();
         }
     }
 }

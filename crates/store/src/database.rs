@@ -7,7 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use mandoline_core::model::name::JobName;
 use mandoline_core::owner::stamp::Stamp;
-use mandoline_core::owner::store::{Row, Store, URL_VARIABLE};
+use mandoline_core::owner::store::{Row, Store, StoreNews, URL_VARIABLE};
+use tokio::sync::Semaphore;
 
 use crate::backend::{Backend, DELETE_ROWS_MAX, FORMAT};
 use crate::batcher::Batcher;
@@ -165,8 +166,7 @@ impl Database {
 
     /// Returns true if that request was neither carried out nor withdrawn.
     pub async fn is_deletion_pending(&self, job: &JobName, key: &str) -> Result<bool, Error> {
-        let requests = self.backend.deletions(job.as_str()).await?;
-        Ok(requests.iter().any(|(requested, _)| requested == key.as_bytes()))
+        self.backend.has_deletion(job.as_str(), key.as_bytes()).await
     }
 
     /// Takes that request back. Returns false if it was carried out already.
@@ -190,10 +190,11 @@ impl Database {
             None => return Err(Error::NoTables),
         };
         backend.prepare().await?;
+        let second_turn = Arc::new(Semaphore::new(1));
         let batchers = Arc::new(Batchers {
-            claims: Batcher::new(&backend),
-            saves: Batcher::new(&backend),
-            checks: Batcher::new(&backend),
+            claims: Batcher::new(&backend, &second_turn),
+            saves: Batcher::new(&backend, &second_turn),
+            checks: Batcher::new(&backend, &second_turn),
         });
         Ok(Self { backend, id, batchers })
     }
@@ -237,19 +238,15 @@ impl Store for Database {
         as_text(self.batchers.checks.run(job, request(key, 0, Check)).await)
     }
 
-    async fn epoch(&self) -> Result<i64, String> {
-        as_text(self.backend.epoch().await)
+    async fn poll(&self, job: &JobName) -> Result<StoreNews, String> {
+        let (epoch, keys) = as_text(self.backend.poll(job.as_str()).await)?;
+        let deletions = keys.into_iter().filter_map(|key| String::from_utf8(key).ok()).collect();
+        Ok(StoreNews { epoch, deletions })
     }
 
     async fn delete_empty_rows(&self, job: &JobName) -> Result<bool, String> {
         let deleted = as_text(self.backend.delete_empty_rows(job.as_str()).await)?;
         Ok(deleted == u64::from(DELETE_ROWS_MAX))
-    }
-
-    async fn requested_deletions(&self, job: &JobName) -> Result<Vec<String>, String> {
-        let requests = as_text(self.backend.deletions(job.as_str()).await)?;
-        let valid = requests.into_iter().filter(|(_, is_valid)| *is_valid);
-        Ok(valid.filter_map(|(key, _)| String::from_utf8(key).ok()).collect())
     }
 
     async fn delete(&self, job: &JobName, key: &str, stamp: Stamp) -> Result<(), String> {

@@ -78,8 +78,9 @@ pub(crate) struct Sqlite(Arc<Mutex<OpenFile>>);
 
 struct OpenFile {
     connection: Connection,
-    /// The database and its write-ahead log.
-    files: [WatchedFile; 2],
+    /// The database, its write-ahead log, and the log's index. There are none while the store is
+    /// being set up, because the last two come and go until this connection has read the log.
+    files: Vec<WatchedFile>,
 }
 
 /// SQLite goes on committing to a file that was deleted or replaced, and all of that is then lost.
@@ -207,6 +208,7 @@ impl Backend for Sqlite {
     }
 
     async fn prepare(&self) -> Result<(), Error> {
+        self.0.lock().await.watch_files();
         Ok(())
     }
 
@@ -227,9 +229,15 @@ impl Backend for Sqlite {
         self.with_connection(check_all).await.map_err(BatchError::Database)?.map_err(batch_failure)
     }
 
-    /// A file has no failover, and its tasks end with its host. The call fails if the file is gone.
-    async fn epoch(&self) -> Result<i64, Error> {
-        self.with_connection(|_| 0).await
+    /// A file has no failover, and its tasks end with its host. So its epoch never changes.
+    async fn poll(&self, job: &str) -> Result<(i64, Vec<Vec<u8>>), Error> {
+        let query = "SELECT key FROM mandoline_deletions WHERE job = ?1 AND expires > unixepoch()";
+        let job = job.to_owned();
+        let keys = self.read(move |db| match has_deletions_table(db)? {
+            true => db.prepare(query)?.query_map([job], |row| row.get(0))?.collect(),
+            false => Ok(Vec::new()),
+        });
+        Ok((0, keys.await?))
     }
 
     async fn delete_empty_rows(&self, job: &str) -> Result<u64, Error> {
@@ -268,20 +276,11 @@ impl Backend for Sqlite {
         .await
     }
 
-    async fn deletions(&self, job: &str) -> Result<Vec<(Vec<u8>, bool)>, Error> {
-        let query = "SELECT key, expires > unixepoch() FROM mandoline_deletions WHERE job = ?1";
-        let job = job.to_owned();
-        self.read(move |db| {
-            // `table_exists` would miss a table that another process has just created.
-            if !db
-                .prepare("SELECT 1 FROM sqlite_schema WHERE name = 'mandoline_deletions'")?
-                .exists([])?
-            {
-                return Ok(Vec::new());
-            }
-            db.prepare(query)?.query_map([job], |row| row.try_into())?.collect()
-        })
-        .await
+    async fn has_deletion(&self, job: &str, key: &[u8]) -> Result<bool, Error> {
+        let query = "SELECT 1 FROM mandoline_deletions WHERE job = ?1 AND key = ?2";
+        let values = (job.to_owned(), key.to_vec());
+        self.read(move |db| Ok(has_deletions_table(db)? && db.prepare(query)?.exists(values)?))
+            .await
     }
 
     async fn withdraw_deletion(&self, job: &str, key: &[u8]) -> Result<bool, Error> {
@@ -311,12 +310,14 @@ impl OpenFile {
         connection.pragma_update(None, "synchronous", "full")?;
         // On macOS, a plain sync leaves the data in the disk's cache.
         connection.pragma_update(None, "fullfsync", true)?;
+        Ok(Self { connection, files: Vec::new() })
+    }
 
+    fn watch_files(&mut self) {
         // SQLite follows symbolic links, and puts the log beside their target.
-        let database = connection.path().map_or_else(|| path.to_owned(), PathBuf::from);
-        let mut log = database.clone().into_os_string();
-        log.push("-wal");
-        Ok(Self { connection, files: [database, log.into()].map(WatchedFile::new) })
+        let Some(database) = self.connection.path() else { return };
+        let paths = ["", "-wal", "-shm"].map(|suffix| PathBuf::from(format!("{database}{suffix}")));
+        self.files = paths.map(WatchedFile::new).into();
     }
 
     /// Checks the files before, so that nothing goes into the log of another database, and
@@ -360,6 +361,11 @@ fn in_transaction<R>(
     let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
     let result = run(&transaction)?;
     transaction.commit().map(|()| result)
+}
+
+/// `table_exists` would miss a table that another process has just created.
+fn has_deletions_table(db: &Connection) -> rusqlite::Result<bool> {
+    db.prepare("SELECT 1 FROM sqlite_schema WHERE name = 'mandoline_deletions'")?.exists([])
 }
 
 fn claim_row(

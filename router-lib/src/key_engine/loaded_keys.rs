@@ -32,6 +32,7 @@ use tracing::{debug, warn};
 
 use crate::key_engine::application::{Application, ImportError, Ownership, digest_of};
 use crate::key_engine::status::TaskStatus;
+use crate::key_engine::store_backlogs::StoreBacklogs;
 use crate::key_engine::store_health::StoreHealth;
 
 /// The interval of the search for idle keys, and for keys whose call is due again.
@@ -72,7 +73,8 @@ pub struct LoadedKeys {
     changed: Notify,
     /// Wakes the loop that takes snapshots. A change would wake all paused sockets too.
     pub(super) wants_snapshot: Notify,
-    /// Wakes the loop that calls the store.
+    /// These two wake the loops that call the store.
+    pub(super) has_first_attempts: Notify,
     pub(super) has_store_steps: Notify,
     chain_ends: Box<[Notify]>,
     /// Wakes the long requests, when some key has to be loaded again or has an orphan.
@@ -80,6 +82,7 @@ pub struct LoadedKeys {
     /// The next sweep signals that. A proxy's end would otherwise wake all sockets for each key.
     has_new_orphans: AtomicBool,
     pub(super) store_health: StoreHealth,
+    pub(super) backlogs: StoreBacklogs,
 }
 
 /// A user of a key. The key is not evicted until this is dropped.
@@ -217,11 +220,13 @@ impl LoadedKeys {
             has_work: Notify::new(),
             changed: Notify::new(),
             wants_snapshot: Notify::new(),
+            has_first_attempts: Notify::new(),
             has_store_steps: Notify::new(),
             chain_ends: (0..CHAIN_SIGNALS).map(|_| Notify::new()).collect(),
             interrupted: Notify::new(),
             has_new_orphans: AtomicBool::new(false),
             store_health: StoreHealth::default(),
+            backlogs: StoreBacklogs::new(),
         }
     }
 
@@ -239,7 +244,10 @@ impl LoadedKeys {
         if table.due_keys() > due_before {
             self.has_work.notify_one();
         }
-        if table.has_store_steps() {
+        if table.has_first_attempts() {
+            self.has_first_attempts.notify_one();
+        }
+        if table.has_other_store_steps() {
             self.has_store_steps.notify_one();
         }
         // Under the lock, so that a stop cannot find the table empty before its losses are counted.

@@ -14,10 +14,12 @@ mod application;
 #[cfg(feature = "drivers")]
 mod job_store;
 mod store_health;
+mod store_backlogs;
 mod status;
 mod loaded_keys;
 mod application_end;
 mod saving;
+mod state_budget;
 mod saver;
 mod permit;
 mod carry;
@@ -37,7 +39,9 @@ pub use mandoline_core::owner::key_table::{
     TableFull, Ticket, UnloadReason,
 };
 pub use mandoline_core::owner::stamp::Stamp;
-pub use mandoline_core::owner::store::{Row, STORE_TIMEOUT, STORED_KEY_MAX_BYTES, Store};
+pub use mandoline_core::owner::store::{
+    Row, SMALL_STATE_MAX_BYTES, STORE_TIMEOUT, STORED_KEY_MAX_BYTES, Store, StoreNews,
+};
 
 pub use crate::key_engine::application::{
     Application, CALL_TIMEOUT, ExportError, HashedState, ImportError, Ownership, STATE_MAX_BYTES,
@@ -47,7 +51,7 @@ pub use crate::key_engine::carry::{Carrier, CarryConfig, PeerGroup};
 pub use crate::key_engine::job_store::open_job_store;
 pub use crate::key_engine::loaded_keys::{KeyUse, LoadedKeys};
 pub use crate::key_engine::permit::{ClosingSocket, LoadError, PauseEnd, Permit};
-pub use crate::key_engine::saving::WorkingCopy;
+pub use crate::key_engine::saving::{Overloaded, SaveError, WorkingCopy};
 pub use crate::key_engine::status::{KeyCounts, TaskStatus};
 
 /// The settings of an engine.
@@ -156,6 +160,12 @@ impl KeyEngine {
     /// The part that has to follow the lease's clock, which is virtual in a test service.
     pub(crate) async fn watch_lease(&self) {
         self.keys.status.watch_lease(self.carries()).await;
+    }
+
+    /// Fails if a key would have to be loaded while the store is behind. Call this before
+    /// [`Self::admit`], so that a refused key takes no room from the loaded ones.
+    pub fn admit_load(&self, key: &NamedKey) -> Result<(), Overloaded> {
+        self.keys.admit_load(key)
     }
 
     /// Admits a request for a key, or returns `None` if it would have to wait. Counts no load.

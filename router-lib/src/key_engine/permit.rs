@@ -75,6 +75,9 @@ impl Permit {
             let generation = self.slicelet.generation();
             return Err(LoadError::NotOwner(NotOwner::NoLease { generation }));
         }
+        if loaded.is_err() {
+            key_use.keys.store_health.note_failed_request();
+        }
         if matches!(loaded, Ok(Ok(()))) { Ok(()) } else { Err(LoadError::Unavailable) }
     }
 

@@ -1,4 +1,8 @@
 //! Runs the steps that the table asks for, between the application and the store.
+//!
+//! A chain waits for one thing at a time: a turn to call the application, memory for its state, or
+//! the database. So a gate's read, which needs only an export, never stands behind chains that wait
+//! for the database.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,25 +13,30 @@ use mandoline_core::model::generation::Generation;
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::name::JobName;
 use mandoline_core::owner::key_table::{NamedKey, StateDigest, StepResult, StoreStep};
-use mandoline_core::owner::store::{Row, Store};
+use mandoline_core::owner::stamp::Stamp;
+use mandoline_core::owner::store::{Row, Store, StoreNews};
 use mandoline_plumbing::log_throttle::LogThrottle;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::guard::Guard;
 use crate::key_engine::application::{ExportError, HashedState, ImportError, Ownership, digest_of};
 use crate::key_engine::loaded_keys::LoadedKeys;
+use crate::key_engine::state_budget::{Reservation, StateBudget};
+use crate::key_engine::store_backlogs::PendingStatement;
 use crate::startup_warning::warn_or_print;
 
-/// The most chains at once. That keeps a pool of connections busy, and bounds the states in flight.
-const CHAINS_MAX: usize = 32;
-/// If all these chains are in use and none has succeeded for this long, the bypass opens.
-const STALLED_AFTER: Duration = Duration::from_secs(1);
-/// The time between two looks for keys that could take it.
-const BYPASS_EVERY: Duration = Duration::from_millis(20);
-/// How long a failed chain keeps its place. A database that refuses connections does so at once,
-/// and would otherwise get an attempt for every key at each sweep.
-const FAILURE_PAUSE: Duration = Duration::from_millis(100);
+/// Requests bound the number of first attempts, but a stop may flush all keys at once. Beyond this
+/// number, keys wait in the table.
+const FIRST_ATTEMPTS: LaneLimits = LaneLimits { chains: 16_384, calls: 32, failure_pause: None };
+/// Retries, and work that nobody waits for. There are enough of them for large batches, and they
+/// leave most of the application's time to requests. A database that refuses connections does so at
+/// once, so without the pause every key would be exported again at each sweep.
+const OTHER_CHAINS: LaneLimits =
+    LaneLimits { chains: 128, calls: 8, failure_pause: Some(Duration::from_millis(250)) };
+/// The calls for keys that have failed may hang again, so they have this many turns of their own.
+const RETRY_CALLS_MAX: usize = 32;
 /// The time between two questions whether the database has failed over or has a request of an
 /// operator, and between two reports. A heartbeat takes a report along about as often.
 const POLL_EVERY: Duration = Duration::from_secs(1);
@@ -41,139 +50,160 @@ pub(super) struct Saver {
     keys: Arc<LoadedKeys>,
     pub(super) store: Arc<dyn Store>,
     job: JobName,
+    budget: StateBudget,
+    retry_calls: Arc<Semaphore>,
     reload_log: LogThrottle,
 }
 
-/// Where a chain runs.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Lane {
-    Main,
-    /// Beside chains that hang. A gate's read needs only an export, and must not wait for them. A
-    /// key that needs the database fails here at once, and so joins their queue.
-    Bypass,
+/// The limits of one kind of chain.
+struct LaneLimits {
+    chains: usize,
+    /// The most calls of the application at once.
+    calls: usize,
+    /// How long a failed chain keeps its place.
+    failure_pause: Option<Duration>,
 }
 
-/// What the steps of a chain pass on to the next.
-#[derive(Default)]
-struct ChainData {
+/// What the steps of a chain share.
+struct Chain<'a> {
+    key: NamedKey,
+    /// The turns for calls of the application.
+    calls: Arc<Semaphore>,
+    /// One of them, if the chain begins with an export.
+    first_turn: Option<OwnedSemaphorePermit>,
+    /// The chain's place in the backlog of saves, if it has had to wait for memory.
+    waiting_save: Option<PendingStatement<'a>>,
     state: Bytes,
+    reservation: Reservation,
     /// The token of the claim.
     token: Generation,
 }
 
 impl Saver {
     pub(super) fn new(keys: Arc<LoadedKeys>, store: Arc<dyn Store>, job: JobName) -> Self {
-        Self { keys, store, job, reload_log: LogThrottle::default() }
+        let budget = StateBudget::new();
+        let retry_calls = Arc::new(Semaphore::new(RETRY_CALLS_MAX));
+        Self { keys, store, job, budget, retry_calls, reload_log: LogThrottle::default() }
     }
 
     /// Runs for ever.
     pub(super) async fn run(self: &Arc<Self>) {
+        let Self { keys, .. } = &**self;
+        let right = |key| keys.status.right_to(key);
+        let first_attempt = || keys.with(|table, _| table.next_first_attempt(right));
+        let other_chain = || keys.with(|table, _| table.next_store_step(right));
         tokio::join!(
-            self.run_chains(),
-            self.watch_epoch(),
-            self.serve_deletions(),
+            self.run_lane(FIRST_ATTEMPTS, &keys.has_first_attempts, first_attempt),
+            self.run_lane(OTHER_CHAINS, &keys.has_store_steps, other_chain),
+            self.poll_store(),
             self.delete_empty_rows(),
             self.report_health()
         );
     }
 
-    async fn run_chains(self: &Arc<Self>) {
-        let Self { keys, .. } = &**self;
-        let right = |key| keys.status.right_to(key);
+    async fn run_lane(
+        self: &Arc<Self>,
+        limits: LaneLimits,
+        has_steps: &Notify,
+        next_chain: impl Fn() -> Option<(NamedKey, StoreStep)>,
+    ) {
+        let calls = Arc::new(Semaphore::new(limits.calls));
         let mut chains = JoinSet::new();
-        let mut bypasses = JoinSet::new();
-        let mut progress_at = Instant::now();
         loop {
-            if chains.len() < CHAINS_MAX / 2 {
-                progress_at = Instant::now();
-            }
-            while chains.len() < CHAINS_MAX
-                && let Some((key, step)) = keys.with(|table, _| table.next_store_step(right))
-            {
-                chains.spawn(Arc::clone(self).run_chain(key, step, Lane::Main));
+            while chains.try_join_next().is_some() {}
+            if chains.len() == limits.chains {
+                chains.join_next().await;
             }
 
-            let is_full = chains.len() == CHAINS_MAX;
-            let is_stalled = is_full && progress_at.elapsed() >= STALLED_AFTER;
-            while is_stalled
-                && bypasses.len() < CHAINS_MAX
-                && let Some((key, step)) = keys.with(|table, _| table.next_first_attempt(right))
-            {
-                bypasses.spawn(Arc::clone(self).run_chain(key, step, Lane::Bypass));
-            }
-
-            tokio::select! {
-                Some(result) = chains.join_next() => {
-                    if result.is_ok_and(|it| it != StepResult::Failed) {
-                        progress_at = Instant::now();
-                    }
-                }
-                Some(_) = bypasses.join_next() => {}
-                // Each use of a table with queued keys signals, also the one above.
-                () = keys.has_store_steps.notified(), if !is_full => {}
-                () = sleep(BYPASS_EVERY), if is_full => {}
-            }
+            // The turn comes first. A request waits for its key's running chain, so a chain in the
+            // background must not begin while other keys have all turns.
+            let turn = Arc::clone(&calls).acquire_owned().await.expect("it never closes");
+            let Some((key, step)) = next_chain() else {
+                drop(turn);
+                has_steps.notified().await;
+                continue;
+            };
+            chains.spawn(Arc::clone(self).run_chain(key, step, turn, limits.failure_pause));
         }
     }
 
-    /// Returns the result of the chain's last step.
-    async fn run_chain(self: Arc<Self>, key: NamedKey, first: StoreStep, lane: Lane) -> StepResult {
-        let mut data = ChainData::default();
+    async fn run_chain(
+        self: Arc<Self>,
+        key: NamedKey,
+        first: StoreStep,
+        turn: OwnedSemaphorePermit,
+        failure_pause: Option<Duration>,
+    ) {
+        let is_retry = self.keys.with(|table, _| table.has_failed(&key));
+        let mut chain = Chain {
+            key,
+            calls: Arc::clone(if is_retry { &self.retry_calls } else { turn.semaphore() }),
+            first_turn: (!is_retry && matches!(first, StoreStep::Export(_))).then_some(turn),
+            waiting_save: None,
+            state: Bytes::new(),
+            reservation: self.budget.empty_reservation(),
+            token: Generation::ZERO,
+        };
         let mut next = Some(first);
         let mut result = StepResult::Failed;
         while let Some(step) = next {
-            result = if lane == Lane::Bypass && !matches!(step, StoreStep::Export(_)) {
+            result = self.run_step(step, &mut chain).await.unwrap_or_else(|why| {
+                self.note_failure(&why);
                 StepResult::Failed
-            } else {
-                self.run_step(&key, step, &mut data).await.unwrap_or_else(|why| {
-                    self.note_failure(&why);
-                    StepResult::Failed
-                })
-            };
-            next = self.keys.with(|table, now| table.end_store_step(now, &key, result));
+            });
+            next = self.keys.with(|table, now| table.end_store_step(now, &chain.key, result));
         }
 
-        self.keys.note_chain_end(&key);
-        if result == StepResult::Failed && lane == Lane::Main {
-            sleep(FAILURE_PAUSE).await;
+        self.keys.note_chain_end(&chain.key);
+        drop(chain);
+        if let Some(pause) = failure_pause.filter(|_| result == StepResult::Failed) {
+            sleep(pause).await;
         }
-        result
     }
 
     /// Fails if the database does.
-    async fn run_step(
-        &self,
-        key: &NamedKey,
+    async fn run_step<'a>(
+        &'a self,
         step: StoreStep,
-        data: &mut ChainData,
+        chain: &mut Chain<'a>,
     ) -> Result<StepResult, String> {
-        let Self { store, job, .. } = self;
         Ok(match step {
-            StoreStep::Claim(stamp) => match store.claim(job, &key.text, stamp).await? {
-                Some(Row { version, state }) => {
-                    *data = ChainData { state, token: stamp.token };
-                    StepResult::Claimed(version, digest_of(&data.state))
-                }
-                None => self.note_reload(key, "another task has claimed it"),
-            },
-            StoreStep::Import => self.import(key, data).await,
-            StoreStep::Export(saved) => self.export(key, saved, data).await,
-            StoreStep::Save(version) => {
-                self.save(key, Row { version, state: data.state.clone() }).await?
+            StoreStep::Claim(stamp) => self.claim(chain, stamp).await?,
+            StoreStep::Import => self.import(chain).await,
+            StoreStep::Export(saved) => self.export(chain, saved).await,
+            StoreStep::Save(version) => self.save(chain, version).await?,
+            StoreStep::Check => {
+                StepResult::Checked(self.store.version(&self.job, &chain.key.text).await?)
             }
-            StoreStep::Check => StepResult::Checked(store.version(job, &key.text).await?),
         })
     }
 
-    async fn import(&self, key: &NamedKey, data: &ChainData) -> StepResult {
-        let token = data.token;
-        let since = self.guard(key).map_or(token, |guard| guard.since());
-        match self
-            .keys
-            .application
-            .import(key, data.state.clone(), Ownership { since, token })
-            .await
-        {
+    async fn claim(&self, chain: &mut Chain<'_>, stamp: Stamp) -> Result<StepResult, String> {
+        loop {
+            let statement = self.keys.backlogs.claims.begin();
+            let row = self.store.claim(&self.job, &chain.key.text, stamp).await?;
+            let Some(Row { version, state }) = row else {
+                return Ok(self.note_reload(&chain.key, "another task has claimed it"));
+            };
+            statement.commit(state.len());
+
+            if let Err(no_room) = chain.reservation.try_cover(state.len()) {
+                drop(state);
+                chain.reservation.until_covered(no_room).await;
+                continue;
+            }
+            chain.state = state;
+            chain.token = stamp.token;
+            return Ok(StepResult::Claimed(version, digest_of(&chain.state)));
+        }
+    }
+
+    async fn import(&self, chain: &Chain<'_>) -> StepResult {
+        let Chain { key, token, .. } = chain;
+        let _turn = chain.calls.acquire().await;
+        let since = self.guard(key).map_or(*token, |guard| guard.since());
+        let ownership = Ownership { since, token: *token };
+        match self.keys.application.import(key, chain.state.clone(), ownership).await {
             Ok(()) => StepResult::Imported,
             Err(ImportError::Refused(why)) => self.note_refusal(key, &why),
             Err(ImportError::Unanswered(why)) => {
@@ -183,75 +213,79 @@ impl Saver {
         }
     }
 
-    async fn export(
-        &self,
-        key: &NamedKey,
-        saved: Option<StateDigest>,
-        data: &mut ChainData,
-    ) -> StepResult {
-        match self.keys.application.export_if_changed(key, saved).await {
-            Ok(Some(HashedState { bytes, digest })) => {
-                data.state = bytes;
-                StepResult::Exported(digest)
-            }
-            Ok(None) => StepResult::Exported(saved.expect("only a saved state can be unchanged")),
-            Err(ExportError::InvalidState(why)) => self.note_refusal(key, &why),
-            Err(ExportError::Forgotten(why)) => self.note_reload(key, &why),
-            Err(ExportError::Failed(why)) => {
-                self.keys.store_health.note_failure(&why);
-                StepResult::Failed
-            }
+    /// A changed state that finds no memory is dropped, and exported again once there is some.
+    async fn export<'a>(&'a self, chain: &mut Chain<'a>, saved: Option<StateDigest>) -> StepResult {
+        loop {
+            let turn = match chain.first_turn.take() {
+                Some(turn) => Ok(turn),
+                None => Arc::clone(&chain.calls).acquire_owned().await,
+            };
+            let exported = self.keys.application.export_if_changed(&chain.key, saved).await;
+            drop(turn);
+            let HashedState { bytes, digest } = match exported {
+                Ok(Some(state)) if Some(state.digest) != saved => state,
+                Ok(_) => {
+                    return StepResult::Exported(saved.expect("only a saved state is unchanged"));
+                }
+                Err(error) => return self.note_export_error(&chain.key, error),
+            };
+
+            let Err(no_room) = chain.reservation.try_cover(bytes.len()) else {
+                chain.state = bytes;
+                return StepResult::Exported(digest);
+            };
+            drop(bytes);
+            chain.waiting_save.get_or_insert_with(|| self.keys.backlogs.saves.begin());
+            chain.reservation.until_covered(no_room).await;
         }
     }
 
-    async fn save(&self, key: &NamedKey, row: Row) -> Result<StepResult, String> {
-        let began = Instant::now();
-        if !self.store.save(&self.job, &key.text, row).await? {
+    async fn save(&self, chain: &mut Chain<'_>, version: Stamp) -> Result<StepResult, String> {
+        let statement =
+            chain.waiting_save.take().unwrap_or_else(|| self.keys.backlogs.saves.begin());
+        let row = Row { version, state: chain.state.clone() };
+        if !self.store.save(&self.job, &chain.key.text, row).await? {
             return Ok(StepResult::Refused);
         }
-        self.keys.store_health.note_save(began.elapsed());
+        self.keys.store_health.note_save(statement.commit(chain.state.len()));
         self.keys.status.counts().store_saves.fetch_add(1, Ordering::Relaxed);
         Ok(StepResult::Saved)
     }
 
-    /// Checks all rows after the database may have lost commits. A key that gets no further write
-    /// would otherwise have its only copy in memory, and nobody would know.
-    async fn watch_epoch(&self) {
-        let mut known = None;
+    async fn poll_store(&self) {
+        let mut epoch = None;
         loop {
-            match self.store.epoch().await {
-                Ok(epoch) if known.replace(epoch) != Some(epoch) => {
-                    self.keys.with(|table, _| table.check_all_rows());
-                }
-                Ok(_) => {}
-                Err(why) => self.note_failure(&why),
+            if let Err(why) = self.follow_news(&mut epoch).await {
+                self.note_failure(&why);
             }
             sleep(POLL_EVERY).await;
         }
+    }
+
+    async fn follow_news(&self, known_epoch: &mut Option<i64>) -> Result<(), String> {
+        let StoreNews { epoch, deletions } = self.store.poll(&self.job).await?;
+        // The database may have lost commits. A key that gets no further write would then have its
+        // only copy in memory, and nobody would know.
+        if known_epoch.replace(epoch) != Some(epoch) {
+            self.keys.with(|table, _| table.check_all_rows());
+        }
+        for text in deletions {
+            self.delete(&NamedKey { hash: SliceKey::of(text.as_bytes()), text: text.into() })
+                .await?;
+        }
+        Ok(())
     }
 
     /// Carries out `mandoline store delete`. Its request comes through the database, because
     /// anybody who can write there may delete state, and a task has no port for operators.
-    async fn serve_deletions(&self) {
-        loop {
-            sleep(POLL_EVERY).await;
-            if let Err(why) = self.delete_requested_keys().await {
-                self.note_failure(&why);
-            }
+    async fn delete(&self, key: &NamedKey) -> Result<(), String> {
+        // The guard keeps the key from moving meanwhile.
+        let Some(guard) = self.guard(key) else { return Ok(()) };
+        let token = guard.fencing_token();
+        match self.keys.change(|table, _| table.begin_deletion(key, token)) {
+            Some(stamp) => self.store.delete(&self.job, &key.text, stamp).await,
+            None => Ok(()),
         }
-    }
-
-    async fn delete_requested_keys(&self) -> Result<(), String> {
-        for text in self.store.requested_deletions(&self.job).await? {
-            let key = NamedKey { hash: SliceKey::of(text.as_bytes()), text: text.into() };
-            // The guard keeps the key from moving meanwhile.
-            let Some(guard) = self.guard(&key) else { continue };
-            let token = guard.fencing_token();
-            if let Some(stamp) = self.keys.change(|table, _| table.begin_deletion(&key, token)) {
-                self.store.delete(&self.job, &key.text, stamp).await?;
-            }
-        }
-        Ok(())
     }
 
     /// Each claim leaves a row, also for a key that a crawler has made up.
@@ -286,6 +320,17 @@ impl Saver {
     fn note_failure(&self, why: &str) {
         self.keys.status.counts().store_failures.fetch_add(1, Ordering::Relaxed);
         self.keys.store_health.note_failure(why);
+    }
+
+    fn note_export_error(&self, key: &NamedKey, error: ExportError) -> StepResult {
+        match error {
+            ExportError::InvalidState(why) => self.note_refusal(key, &why),
+            ExportError::Forgotten(why) => self.note_reload(key, &why),
+            ExportError::Failed(why) => {
+                self.keys.store_health.note_failure(&why);
+                StepResult::Failed
+            }
+        }
     }
 
     /// Names a key by its hash, because its text may be a secret, such as a session's cookie.

@@ -5,11 +5,13 @@ use std::sync::Arc;
 
 use futures_util::future::select;
 use mandoline_core::model::generation::Generation;
-use mandoline_core::owner::key_table::{CopyVoid, Export, FlushStatus, NamedKey, Ticket};
+use mandoline_core::owner::key_table::{CopyVoid, Export, FlushStatus, KeyRight, NamedKey, Ticket};
+use mandoline_core::owner::store::STORE_TIMEOUT;
 use tokio::time::timeout;
 
 use crate::key_engine::application::{CALL_TIMEOUT, ExportError};
 use crate::key_engine::loaded_keys::{ExportedState, KeyUse, LoadedKeys, Table};
+use crate::key_engine::store_backlogs::StoreBacklogs;
 
 /// A loaded key, for a reader of output that cannot borrow its [`KeyUse`]. It does not keep the key
 /// loaded, so it has a meaning only while that user lives.
@@ -19,6 +21,20 @@ pub struct WorkingCopy {
     key: NamedKey,
 }
 
+/// The store is behind, so a request that would add to its work is refused before it has an effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the store is overloaded, so the key was not changed: retry later")]
+pub struct Overloaded;
+
+/// Why the changes of a ticket are not known to be saved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SaveError {
+    /// The key has to be loaded again.
+    Voided,
+    /// [`STORE_TIMEOUT`] has passed.
+    TimedOut,
+}
+
 impl WorkingCopy {
     /// Returns the ticket for output that was just read, and may show any change.
     pub fn note_output(&self) -> Result<Ticket, CopyVoid> {
@@ -26,7 +42,7 @@ impl WorkingCopy {
     }
 
     /// Like [`KeyUse::until_saved`].
-    pub async fn until_saved(self, ticket: Ticket) -> Result<(), CopyVoid> {
+    pub async fn until_saved(self, ticket: Ticket) -> Result<(), SaveError> {
         self.keys.until_saved(&self.key, ticket).await
     }
 
@@ -37,6 +53,11 @@ impl WorkingCopy {
 }
 
 impl KeyUse {
+    /// Fails if the saves are behind. Call this before a request changes its key.
+    pub fn admit_write(&self) -> Result<(), Overloaded> {
+        self.keys.refuse_if(self.keys.has_store() && self.keys.backlogs.saves.is_full())
+    }
+
     /// Returns true if the key is loaded for a request with this fencing token.
     pub(super) fn try_load(&self, token: Generation) -> Result<bool, CopyVoid> {
         self.with_store(true, |table| table.load(self.key(), token))
@@ -59,8 +80,8 @@ impl KeyUse {
         self.with_store(None, |table| table.ticket(self.key()))
     }
 
-    /// Waits until the changes of a ticket are saved. The caller needs a timeout here too.
-    pub async fn until_saved(&self, ticket: Ticket) -> Result<(), CopyVoid> {
+    /// Waits until the changes of a ticket are saved.
+    pub async fn until_saved(&self, ticket: Ticket) -> Result<(), SaveError> {
         self.keys.until_saved(self.key(), ticket).await
     }
 
@@ -113,6 +134,18 @@ impl KeyUse {
 }
 
 impl LoadedKeys {
+    /// Loaded keys go first, so a load is also refused while only the saves are behind. The caller
+    /// of another task's key has to learn that instead.
+    pub(super) fn admit_load(&self, key: &NamedKey) -> Result<(), Overloaded> {
+        let StoreBacklogs { claims, saves } = &self.backlogs;
+        self.refuse_if(
+            self.has_store()
+                && (claims.is_full() || saves.is_full())
+                && self.status.right_to(key.hash) == KeyRight::Owned
+                && self.with(|table, _| table.needs_claim(key)),
+        )
+    }
+
     /// Exports a key that gets no requests. With a store, the key's row has the state first.
     pub(super) async fn export(&self, key: &NamedKey) -> Result<Export<ExportedState>, String> {
         if !self.has_store() {
@@ -151,8 +184,21 @@ impl LoadedKeys {
         status.unwrap_or(FlushStatus::Pending)
     }
 
-    async fn until_saved(&self, key: &NamedKey, ticket: Ticket) -> Result<(), CopyVoid> {
-        self.ask_after_each_chain(key, |table| finished(table.has_saved(key, ticket))).await
+    async fn until_saved(&self, key: &NamedKey, ticket: Ticket) -> Result<(), SaveError> {
+        let saved = self.ask_after_each_chain(key, |table| finished(table.has_saved(key, ticket)));
+        let Ok(saved) = timeout(STORE_TIMEOUT, saved).await else {
+            self.store_health.note_failed_request();
+            return Err(SaveError::TimedOut);
+        };
+        saved.map_err(|CopyVoid| SaveError::Voided)
+    }
+
+    fn refuse_if(&self, is_refused: bool) -> Result<(), Overloaded> {
+        if is_refused {
+            self.store_health.note_failed_request();
+            return Err(Overloaded);
+        }
+        Ok(())
     }
 
     /// Asks the table after each chain of a key, until it has a result.

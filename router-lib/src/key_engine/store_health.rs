@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
-use mandoline_core::model::work_report::StoreReport;
+use mandoline_core::model::work_report::{StoreReport, counted};
 use mandoline_plumbing::lock::lock;
 use mandoline_plumbing::log_throttle::LogThrottle;
 use tokio::time::Instant;
@@ -25,6 +25,7 @@ const LATENCY_WEIGHT: u32 = 8;
 pub(super) struct StoreHealth {
     record: Mutex<HealthRecord>,
     failure_log: LogThrottle,
+    request_log: LogThrottle,
     refusal_log: LogThrottle,
     lost_saves_log: LogThrottle,
 }
@@ -33,6 +34,8 @@ pub(super) struct StoreHealth {
 struct HealthRecord {
     latency: Option<Duration>,
     failures: Option<FailureStreak>,
+    /// The time of the last request that has failed, and the number of those with its cause.
+    failed_requests: Option<(Instant, u64)>,
     refusal: Option<(Instant, String)>,
     lost_saves_at: Option<Instant>,
 }
@@ -62,6 +65,20 @@ impl StoreHealth {
             Some(FailureStreak { first: streak.map_or(now, |it| it.first), last: now, why });
     }
 
+    /// Records a request that has waited too long for the store, or was refused for its overload.
+    pub(super) fn note_failed_request(&self) {
+        let now = Instant::now();
+        let mut record = lock(&self.record);
+        let count = record.recent_failed_requests().unwrap_or(0);
+        record.failed_requests = Some((now, count + 1));
+        // A call that fails has a line of its own.
+        let is_only_slow = record.recent_failures().is_none();
+        drop(record);
+        if is_only_slow && self.request_log.is_due(now) {
+            warn_or_print(&format!("requests fail, because {TOO_SLOW}"));
+        }
+    }
+
     /// Records a state that cannot be loaded or saved, however often that is tried.
     pub(super) fn note_refusal(&self, why: String) {
         if self.refusal_log.is_due(Instant::now()) {
@@ -79,23 +96,46 @@ impl StoreHealth {
 
     /// Returns the latency, and the most urgent problem.
     pub(super) fn report(&self) -> StoreReport {
-        let HealthRecord { latency, failures, refusal, lost_saves_at } = &*lock(&self.record);
-        let failures = failures.as_ref().filter(|streak| {
-            streak.last - streak.first >= FAILING_AFTER && streak.last.elapsed() < FAILURE_GAP_MAX
-        });
+        let record = lock(&self.record);
+        let HealthRecord { latency, refusal, lost_saves_at, .. } = &*record;
         let lost_saves_at = lost_saves_at.filter(|at| at.elapsed() < LOST_SAVES_SHOWN_FOR);
         let refusal = refusal.as_ref().filter(|(at, _)| at.elapsed() < REFUSAL_SHOWN_FOR);
-        let problem = (failures.map(|streak| streak.why.as_str()))
-            .or_else(|| lost_saves_at.map(|_| LOST_SAVES))
-            .or_else(|| refusal.map(|(_, why)| why.as_str()));
+        let problem = (record.failure())
+            .or_else(|| lost_saves_at.map(|_| LOST_SAVES.to_owned()))
+            .or_else(|| refusal.map(|(_, why)| why.clone()));
         StoreReport {
             latency_micros: latency.map_or(0, |time| time.as_micros() as u64),
-            problem: problem.map(str::to_owned),
+            problem,
             ..StoreReport::default()
         }
     }
 }
 
+impl HealthRecord {
+    /// Describes the failures that have lasted for long, or have made requests fail.
+    fn failure(&self) -> Option<String> {
+        let streak = self.recent_failures();
+        match self.recent_failed_requests() {
+            Some(count) => {
+                let why = streak.map_or(TOO_SLOW, |it| &it.why);
+                Some(format!("{} failed, because {why}", counted(count, "request")))
+            }
+            None => {
+                streak.filter(|it| it.last - it.first >= FAILING_AFTER).map(|it| it.why.clone())
+            }
+        }
+    }
+
+    fn recent_failures(&self) -> Option<&FailureStreak> {
+        self.failures.as_ref().filter(|it| it.last.elapsed() < FAILURE_GAP_MAX)
+    }
+
+    fn recent_failed_requests(&self) -> Option<u64> {
+        self.failed_requests.filter(|(last, _)| last.elapsed() < FAILURE_GAP_MAX).map(|it| it.1)
+    }
+}
+
+const TOO_SLOW: &str = "keys are loaded or saved more slowly than requests come: check the load of the database and of this task";
 const LOST_SAVES: &str = "the store has lost saved state, as after a failover to an older copy. This task saves the keys in its memory again, but other keys may have lost changes: check the database's replication. Before a deliberate restore, stop the job";
 
 #[cfg(test)]
@@ -122,5 +162,23 @@ mod tests {
         assert!(has_problem(&[0, 5, 10], 11).await);
         assert!(!has_problem(&[0, 5, 10], 30).await);
         assert!(!has_problem(&[0, 20], 21).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_requests_are_a_problem_at_once_and_name_their_cause() {
+        let health = StoreHealth::default();
+        health.note_failed_request();
+        assert_eq!(health.report().problem, Some(format!("1 request failed, because {TOO_SLOW}")));
+
+        health.note_failure("it is away");
+        health.note_failed_request();
+        let problem = health.report().problem.unwrap();
+        assert_eq!(
+            problem,
+            "2 requests failed, because keys cannot be loaded or saved: it is away"
+        );
+
+        advance(FAILURE_GAP_MAX).await;
+        assert_eq!(health.report().problem, None);
     }
 }

@@ -59,13 +59,13 @@ impl<T: Value> Entry<T> {
     /// The update is undone if `change` panics ([`Error::Panicked`]), or if the value cannot be
     /// serialised and read back ([`Error::InvalidValue`]). Fields that serde skips are then reset.
     pub async fn update<R>(&self, change: impl FnOnce(&mut T) -> R) -> Result<R, Error> {
-        self.hold().run(|user| self.0.values.update(user, change)).await
+        self.hold().write(|user| self.0.values.update(user, change)).await
     }
 
     /// Deletes the value and returns it, which makes room for another key. After
     /// [`Error::Damaged`], the returned value may be half changed.
     pub async fn remove(&self) -> Result<Option<T>, Error> {
-        self.hold().run(|user| self.0.values.remove(user)).await
+        self.hold().write(|user| self.0.values.remove(user)).await
     }
 
     /// Waits until the key is about to move, possibly for ever. Then drop the entry, because the

@@ -9,7 +9,7 @@ use crate::error_text::debug_as_text;
 use crate::http::cut::{KEY_LEFT, text_response};
 use crate::http::headers::STORE_ERROR;
 use crate::http::rejection::Rejection;
-use crate::key_engine::{CopyVoid, LoadError, STORED_KEY_MAX_BYTES};
+use crate::key_engine::{CopyVoid, LoadError, Overloaded, STORED_KEY_MAX_BYTES};
 use crate::{clerk, slicelet};
 
 debug_as_text!(Error, StartError, DrainError);
@@ -35,6 +35,10 @@ pub enum Error {
         "the key cannot be served from the store at the moment: retry, and see the task's log for the cause"
     )]
     NotLoaded,
+    /// The store is seconds behind, so the task refuses to load a key, or an entry's first change.
+    /// This entry has changed nothing: 503 or `UNAVAILABLE`.
+    #[error("{}", Overloaded)]
+    Overloaded,
     /// The store has not confirmed the value that the operation saw. The entry's changes may or may
     /// not take effect: 502 or `UNAVAILABLE`.
     #[error("{NOT_SAVED}")]
@@ -108,7 +112,7 @@ impl Error {
     }
 
     fn headers(&self) -> HeaderMap {
-        let is_of_store = matches!(self, Self::NotLoaded | Self::NotSaved);
+        let is_of_store = matches!(self, Self::NotLoaded | Self::Overloaded | Self::NotSaved);
         is_of_store.then_some((STORE_ERROR, HeaderValue::from_static("1"))).into_iter().collect()
     }
 
@@ -116,7 +120,9 @@ impl Error {
     const fn statuses(&self) -> Result<(StatusCode, Code), &Rejection> {
         Ok(match self {
             Self::Rejected(rejection) => return Err(rejection),
-            Self::Busy | Self::NotLoaded => (StatusCode::SERVICE_UNAVAILABLE, Code::Unavailable),
+            Self::Busy | Self::NotLoaded | Self::Overloaded => {
+                (StatusCode::SERVICE_UNAVAILABLE, Code::Unavailable)
+            }
             Self::KeyLeft | Self::NotSaved => (StatusCode::BAD_GATEWAY, Code::Unavailable),
             Self::KeyTooLong => {
                 (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, Code::InvalidArgument)
@@ -138,6 +144,12 @@ impl Error {
 impl From<CopyVoid> for Error {
     fn from(_: CopyVoid) -> Self {
         Self::NotSaved
+    }
+}
+
+impl From<Overloaded> for Error {
+    fn from(_: Overloaded) -> Self {
+        Self::Overloaded
     }
 }
 

@@ -4,6 +4,7 @@
 //! in a body that its client does not read, so the task cannot rely on its holder to drop it. The
 //! permit therefore lives in a shared *hold*, and a watcher takes it out once it is overdue.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -11,9 +12,9 @@ use mandoline_core::model::work_report::LossCause;
 use mandoline_plumbing::lock::lock;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use crate::key_engine::{KeyUse, NamedKey, Permit, STORE_TIMEOUT, TaskStatus, Ticket};
+use crate::key_engine::{KeyUse, NamedKey, Permit, TaskStatus, Ticket};
 use crate::keyed::error::Error;
 use crate::keyed::values::Unsaved;
 
@@ -26,6 +27,7 @@ pub(super) struct Hold {
     status: Arc<TaskStatus>,
     state: Mutex<HoldState>,
     changed: Notify,
+    may_write: AtomicBool,
 }
 
 struct HoldState {
@@ -67,6 +69,22 @@ impl Hold {
         if permit.guard.still_owned() { result } else { Err(self.cut()) }
     }
 
+    /// Does the same for a change. An overloaded store refuses only an entry's first one, so
+    /// that it cannot stop a handler halfway through its key.
+    pub(super) async fn write<R>(
+        &self,
+        operation: impl FnOnce(&KeyUse) -> Result<Unsaved<R>, Error>,
+    ) -> Result<R, Error> {
+        self.run(|user| {
+            if !self.may_write.load(Ordering::Relaxed) {
+                user.admit_write()?;
+                self.may_write.store(true, Ordering::Relaxed);
+            }
+            operation(user)
+        })
+        .await
+    }
+
     /// Returns true if the store has all changes of the key so far.
     pub(super) fn is_saved(&self) -> bool {
         self.permit().is_some_and(|permit| matches!(user_of(&permit).ticket(), Ok(None)))
@@ -102,9 +120,7 @@ impl Hold {
     async fn until_saved(&self, user: &KeyUse, ticket: Ticket) -> Result<(), Error> {
         tokio::select! {
             biased;
-            saved = timeout(STORE_TIMEOUT, user.until_saved(ticket)) => {
-                Ok(saved.map_err(|_| Error::NotSaved)??)
-            }
+            saved = user.until_saved(ticket) => saved.map_err(|_| Error::NotSaved),
             () = self.ended() => Err(Error::KeyLeft),
         }
     }
@@ -180,7 +196,8 @@ pub(super) struct NewHolds {
 impl NewHolds {
     pub(super) fn add(&self, key: NamedKey, permit: Permit, status: Arc<TaskStatus>) -> Arc<Hold> {
         let state = Mutex::new(HoldState { permit: Some(Arc::new(permit)), phase: Phase::Working });
-        let hold = Arc::new(Hold { key, status, state, changed: Notify::new() });
+        let may_write = AtomicBool::new(false);
+        let hold = Arc::new(Hold { key, status, state, changed: Notify::new(), may_write });
 
         let mut holds = lock(&self.holds);
         if holds.is_empty() {

@@ -159,6 +159,7 @@ impl<T: Value> Keyed<T> {
             return Err(Error::KeyTooLong);
         }
         let key = NamedKey { hash: SliceKey::of(text.as_bytes()), text: text.into() };
+        task.engine.admit_load(&key)?;
         let admitted = match task.engine.try_admit(&key).transpose() {
             Some(admitted) => admitted,
             // Boxed, so that the rare wait does not enlarge the future of every request.

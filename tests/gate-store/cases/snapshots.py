@@ -1,5 +1,6 @@
 """The GET by which the gate takes a key's state."""
 
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 from history import History, assert_store_error
@@ -29,6 +30,20 @@ def failing_get(service: Service, history: History) -> None:
     history.until_appended(*faults)
     service.until_store_works()
     history.check()
+
+
+def many_hanging_gets(service: Service, history: History) -> None:
+    keys = [f"hanging{number}" for number in range(40)]
+    service.start_gate("a")
+    history.append("healthy", *keys)
+    for key in keys:
+        service.control("a", "fail", key=key, fault="hang")
+
+    # The gate looks for changes by timers after each pause. Those GETs hang too, and later their retries.
+    for _ in range(6):
+        time.sleep(2)
+        history.append("healthy")
+    service.until_store_fails("GET")
 
 
 def etags(service: Service, history: History) -> None:
@@ -92,4 +107,12 @@ def timer_before_eviction(service: Service, history: History) -> None:
     assert "work_lost" not in service.alarms()
 
 
-CASES = [failing_get, etags, large_state, timer_without_output, timer_before_move, timer_before_eviction]
+CASES = [
+    failing_get,
+    many_hanging_gets,
+    etags,
+    large_state,
+    timer_without_output,
+    timer_before_move,
+    timer_before_eviction,
+]

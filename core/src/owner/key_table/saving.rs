@@ -81,6 +81,16 @@ impl<S: Clone> KeyTable<S> {
         Ok(is_loaded)
     }
 
+    /// Returns true if the task has yet to claim a key, before it can serve it.
+    pub fn needs_claim(&self, key: &NamedKey) -> bool {
+        self.valid_copy(key).is_none_or(|it| !it.is_claimed())
+    }
+
+    /// Returns true if a key's last chain has failed.
+    pub fn has_failed(&self, key: &NamedKey) -> bool {
+        self.valid_copy(key).is_some_and(StoredKey::has_failed)
+    }
+
     /// Records that a user changes a loaded key. Any export that begins after this call has to see
     /// the change.
     pub fn note_change(&mut self, key: &NamedKey) -> Result<Ticket, CopyVoid> {
@@ -190,9 +200,14 @@ impl<S: Clone> KeyTable<S> {
         }
     }
 
-    /// Returns true if [`Self::next_store_step`] may have a step.
-    pub fn has_store_steps(&self) -> bool {
-        self.store_queues.has_awaited_keys() || !self.store_queues.background.is_empty()
+    /// Returns true if [`Self::next_store_step`] may have a step that is no first attempt.
+    pub fn has_other_store_steps(&self) -> bool {
+        !self.store_queues.retries.is_empty() || !self.store_queues.background.is_empty()
+    }
+
+    /// Returns true if [`Self::next_first_attempt`] may have a step.
+    pub fn has_first_attempts(&self) -> bool {
+        !self.store_queues.urgent.is_empty()
     }
 
     /// Begins the next chain of some key. The chain is a user of the key until

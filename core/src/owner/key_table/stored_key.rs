@@ -195,8 +195,7 @@ impl StoredKey {
     pub(super) fn load(&mut self, token: Generation) -> bool {
         self.token = self.token.max(token);
         self.has_flush = false;
-        let is_loaded =
-            self.origin == CopyOrigin::Claimed(self.token) && self.step != Some(StoreStep::Import);
+        let is_loaded = self.is_claimed() && self.step != Some(StoreStep::Import);
         self.needs_claim |= !is_loaded;
 
         // While saves fail, a new request would only add a change that nobody can confirm. And
@@ -260,6 +259,10 @@ impl StoredKey {
     }
 
     // --- Progress.
+
+    pub(super) fn is_claimed(&self) -> bool {
+        self.origin == CopyOrigin::Claimed(self.token)
+    }
 
     /// Returns a ticket for all changes so far, unless they are saved.
     pub(super) fn ticket(&self) -> Option<Ticket> {

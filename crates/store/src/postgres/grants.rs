@@ -25,29 +25,31 @@ pub(super) const REVOCATIONS: &str = "
     ) AND grantee <> c.relowner AND pg_get_userbyid(grantee) <> current_user
     GROUP BY grantee ORDER BY 1";
 
-/// Returns a block of PL/pgSQL that takes all permissions on new tables from other roles. The roles
-/// that may use the table `model` keep theirs.
-pub(super) fn drop_default_grants(tables: &[&str], model: Option<&str>) -> String {
+/// Returns a block of PL/pgSQL that takes all permissions on new tables from other roles.
+pub(super) fn drop_default_grants(tables: &[&str]) -> String {
     let tables = tables.join(",");
-    let model = model.unwrap_or_default();
+    execute_each(&format!(
+        "SELECT DISTINCT format('REVOKE ALL ON %s FROM %s', oid::regclass, {GRANTEE})
+        FROM pg_class, aclexplode(relacl)
+        WHERE oid = ANY ('{{{tables}}}'::regclass[]) AND grantee <> relowner"
+    ))
+}
+
+/// Returns a block that gives a new table the permissions of `mandoline_state`. Without them, the
+/// tasks of a service's other users would fail to read it.
+pub(super) fn copy_grants_to(table: &str) -> String {
+    execute_each(&format!(
+        "SELECT format('GRANT %s ON {table} TO %s', privilege_type, {GRANTEE})
+        FROM pg_class, aclexplode(coalesce(relacl, acldefault('r', relowner)))
+        WHERE oid = 'mandoline_state'::regclass"
+    ))
+}
+
+/// Returns a block that runs each statement that a query returns.
+fn execute_each(query: &str) -> String {
     format!(
-        "DECLARE revocation text;
-        BEGIN
-            FOR revocation IN
-                SELECT DISTINCT format(
-                    'REVOKE ALL ON %s FROM %s',
-                    oid::regclass,
-                    CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END
-                )
-                FROM pg_class, aclexplode(relacl)
-                WHERE oid = ANY ('{{{tables}}}'::regclass[]) AND grantee <> relowner
-                AND grantee NOT IN (
-                    SELECT grantee FROM pg_class, aclexplode(coalesce(relacl, acldefault('r', relowner)))
-                    WHERE oid = ANY ('{{{model}}}'::regclass[])
-                )
-            LOOP
-                EXECUTE revocation;
-            END LOOP;
-        END;"
+        "DECLARE command text; BEGIN FOR command IN {query} LOOP EXECUTE command; END LOOP; END;"
     )
 }
+
+const GRANTEE: &str = "CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END";

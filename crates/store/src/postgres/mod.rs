@@ -14,6 +14,7 @@ mod batches;
 mod grants;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mandoline_core::owner::stamp::Stamp;
@@ -28,7 +29,9 @@ use crate::error::Error;
 use crate::postgres::batches::{Batches, durably};
 use crate::postgres::connection::Parameter;
 use crate::postgres::failure::Failure;
-use crate::postgres::grants::{ACCESS, OTHERS_TABLES, REVOCATIONS, drop_default_grants};
+use crate::postgres::grants::{
+    ACCESS, OTHERS_TABLES, REVOCATIONS, copy_grants_to, drop_default_grants,
+};
 use crate::postgres::pool::{Pool, TIMEOUT};
 use crate::row_statement::{BatchResult, Check, Claim, RowRequest, Save};
 
@@ -102,19 +105,41 @@ const HOLD_FOR_DEV: &str = "
     ON CONFLICT (job) DO UPDATE SET incarnation = $2, held_until = excluded.held_until
     WHERE d.incarnation = $2 OR d.held_until <= now()
     RETURNING true";
-/// The start of the server changes with each restart and each failover, also behind a pooler.
-const EPOCH: &str = "SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1e6)::bigint";
+/// The start of the server changes with each restart and each failover, also behind a pooler. The
+/// id changes if the tables are dropped and created again.
+macro_rules! epoch {
+    () => {
+        "(extract(epoch FROM pg_postmaster_start_time()) * 1e6)::bigint # hashtext(id)"
+    };
+}
+const POLL: &str = concat!(
+    "SELECT ",
+    epoch!(),
+    ", ARRAY (SELECT key FROM mandoline_deletions WHERE job = $1 AND expires > now())
+    FROM mandoline_store"
+);
+/// A store of 0.1.1 lacks that table until its first deletion. This also says whether it has come.
+const POLL_WITHOUT_DELETIONS: &str = concat!(
+    "SELECT ",
+    epoch!(),
+    ", EXISTS (
+        SELECT FROM pg_class AS wanted JOIN pg_class AS store USING (relnamespace)
+        WHERE wanted.oid = to_regclass('mandoline_deletions') AND store.oid = s.tableoid
+    ) FROM mandoline_store AS s"
+);
 
 pub(crate) struct Postgres {
     pool: Arc<Pool>,
     batches: Batches,
+    has_deletions_table: AtomicBool,
 }
 
 impl Postgres {
     /// Checks the URL, and does not connect yet.
     pub(crate) fn new(url: &str) -> Result<Self, Error> {
         let pool = Pool::new(url)?;
-        Ok(Self { batches: Batches::new(Arc::clone(&pool)), pool })
+        let batches = Batches::new(Arc::clone(&pool));
+        Ok(Self { pool, batches, has_deletions_table: AtomicBool::new(false) })
     }
 
     async fn rows(
@@ -152,10 +177,11 @@ impl Postgres {
             "DO $$ BEGIN
                 PERFORM pg_advisory_xact_lock(hashtext('mandoline_store'));
                 CREATE TABLE {name} ({columns});
-                {}
+                {} {}
             EXCEPTION WHEN duplicate_table THEN NULL;
             END $$",
-            drop_default_grants(&[name], Some("mandoline_state"))
+            drop_default_grants(&[name]),
+            copy_grants_to(name)
         );
         self.row(&create, &[]).await.map(drop)
     }
@@ -193,7 +219,7 @@ impl Backend for Postgres {
                 {}
             EXCEPTION WHEN duplicate_table THEN NULL;
             END $$",
-            drop_default_grants(&["mandoline_store", "mandoline_jobs", "mandoline_state"], None)
+            drop_default_grants(&["mandoline_store", "mandoline_jobs", "mandoline_state"])
         );
         self.row(&create, &[]).await?;
         // An administrator who now grants the tables to the tasks' user has to find this one too.
@@ -251,8 +277,17 @@ impl Backend for Postgres {
         self.batches.check(job, batch).await
     }
 
-    async fn epoch(&self) -> Result<i64, Error> {
-        self.row(EPOCH, &[]).await?.map_or(Ok(0), |row| column(&row, 0))
+    async fn poll(&self, job: &str) -> Result<(i64, Vec<Vec<u8>>), Error> {
+        if !self.has_deletions_table.load(Ordering::Relaxed) {
+            let row = self.row(POLL_WITHOUT_DELETIONS, &[]).await?.ok_or(Error::NoTables)?;
+            if !column::<bool>(&row, 1)? {
+                return Ok((column(&row, 0)?, Vec::new()));
+            }
+        }
+        let row = self.row(POLL, &[(&job, Type::TEXT)]).await;
+        self.has_deletions_table.store(row.is_ok(), Ordering::Relaxed);
+        let row = row?.ok_or(Error::NoTables)?;
+        Ok((column(&row, 0)?, column(&row, 1)?))
     }
 
     async fn delete_empty_rows(&self, job: &str) -> Result<u64, Error> {
@@ -286,14 +321,10 @@ impl Backend for Postgres {
         self.row(REQUEST_DELETION, &parameters).await.map(drop)
     }
 
-    async fn deletions(&self, job: &str) -> Result<Vec<(Vec<u8>, bool)>, Error> {
-        // A failed query would be a line in the server's log each time.
-        if !self.has_table("mandoline_deletions").await? {
-            return Ok(Vec::new());
-        }
-        let query = "SELECT key, expires > now() FROM mandoline_deletions WHERE job = $1";
-        let rows = self.rows(query, &[(&job, Type::TEXT)]).await?;
-        rows.iter().map(|row| Ok((column(row, 0)?, column(row, 1)?))).collect()
+    async fn has_deletion(&self, job: &str, key: &[u8]) -> Result<bool, Error> {
+        let query = "SELECT FROM mandoline_deletions WHERE job = $1 AND key = $2";
+        Ok(self.has_table("mandoline_deletions").await?
+            && self.row(query, &[(&job, Type::TEXT), (&key, Type::BYTEA)]).await?.is_some())
     }
 
     async fn withdraw_deletion(&self, job: &str, key: &[u8]) -> Result<bool, Error> {
