@@ -1,6 +1,7 @@
 // Sends requests to a server of the benchmark: `node load.mjs LOAD`, where LOAD is JSON. Python would be too slow.
-// It prints the numbers of requests and of writes, the time that they took, and their median latency.
+// It prints the numbers of requests and of writes, their median latency, and the CPU time of all other processes.
 import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
 import { Agent, request } from "node:http";
 import { text } from "node:stream/consumers";
 
@@ -12,12 +13,21 @@ const agent = new Agent({ keepAlive: true });
 const latencies = [];
 let writes = 0;
 
+const cpuBefore = cpuOfOthersMs();
 const began = performance.now();
 await Promise.all(Array.from({ length: load.clients }, (_, client) => runClient(client)));
-const seconds = (performance.now() - began) / 1000;
+const cpu_ms = cpuOfOthersMs() - cpuBefore;
 const median_ms = latencies.sort((one, other) => one - other)[latencies.length >> 1];
-console.log(JSON.stringify({ requests: latencies.length, writes, seconds, median_ms }));
+console.log(JSON.stringify({ requests: latencies.length, writes, median_ms, cpu_ms }));
 agent.destroy();
+
+function cpuOfOthersMs() {
+  // The hundredths of a second in programs, in those with a low priority, in the kernel, and in interrupts.
+  const fields = readFileSync("/proc/stat", "utf8").split(/\s+/);
+  const busy = [1, 2, 3, 6, 7].reduce((sum, index) => sum + 10 * Number(fields[index]), 0);
+  const { user, system } = process.cpuUsage();
+  return busy - (user + system) / 1000;
+}
 
 /** @param {number} client */
 async function runClient(client) {

@@ -5,7 +5,10 @@
 //! Use an empty database. Both servers use axum, and run in this process beside their HTTP clients.
 //! The map's task runs in a test service, so there is no proxy and no forwarding.
 //!
-//! The stateless server has as many connections as the store, and prepares its statements. Its
+//! The CPU time is that of the whole machine, less that of the clients' thread. So the database has
+//! to be on this machine, which has to run Linux and be idle otherwise.
+//!
+//! The stateless server has eight connections, and prepares its statements. Its
 //! write is a read and a conditional update, which is cheapest for a key with one writer. If
 //! another writer came in between, it repeats both in a transaction that locks the row.
 
@@ -28,6 +31,7 @@ use mandoline::keyed::Entry;
 use mandoline::testing::TestService;
 use mandoline_store::{Database, TakeOver, url_from_env};
 use tokio::net::TcpListener;
+use tokio::runtime::{Builder, Runtime};
 use tokio::time::Instant;
 use tokio_postgres::NoTls;
 
@@ -60,14 +64,26 @@ const LOADS: [Load; 5] = [
 /// The servers take turns this often, so that a noisy moment hits both.
 const TURNS: u32 = 5;
 
-#[tokio::main]
-async fn main() -> Outcome {
+/// What a server has done in its turns.
+#[derive(Clone, Copy, Default)]
+struct Sums {
+    requests: f64,
+    seconds: f64,
+    cpu_seconds: f64,
+}
+
+fn main() -> Outcome {
+    let url = url_from_env()?;
+    let runtime = Runtime::new()?;
+    let service = runtime.block_on(TestService::builder("bench").exclusive().start())?;
+    let keyed = runtime.block_on(async { serve(keyed(&service, &url).await?).await })?;
+    let stateless = runtime.block_on(async { serve(stateless(&url).await?).await })?;
+    Builder::new_current_thread().enable_all().build()?.block_on(compare([keyed, stateless]))
+}
+
+async fn compare(servers: [SocketAddr; 2]) -> Outcome {
     let is_test = std::env::args().any(|argument| argument == "--test");
     let turn = Duration::from_millis(if is_test { 20 } else { 1_000 });
-    let url = url_from_env()?;
-    let service = TestService::builder("bench").exclusive().start().await?;
-    let servers =
-        [serve(keyed(&service, &url).await?).await?, serve(stateless(&url).await?).await?];
     let client = Client::builder(TokioExecutor::new()).build_http();
     let ask = async |server: SocketAddr, method: Method, key: u64| -> Outcome {
         let request = Request::builder().method(method).uri(format!("http://{server}/{key}"));
@@ -79,10 +95,12 @@ async fn main() -> Outcome {
         try_join_all(servers.map(|server| ask(server, Method::POST, key))).await?;
     }
 
-    println!("{:24} {:>10} {:>10} {:>6}", "requests a second", "Keyed", "stateless", "ratio");
+    println!("{:24} {:>28} {:>28}", "", "requests a second", "CPU microseconds for each");
+    println!("{:24}{}", "", "      Keyed  stateless  ratio".repeat(2));
     for load in LOADS {
-        let mut rates = [0.0; 2];
+        let mut sums = [Sums::default(); 2];
         for index in (0..2).cycle().take(2 * TURNS as usize) {
+            let cpu_before = cpu_seconds_of_others()?;
             let began = Instant::now();
             let run_client = async |number: u64| -> Outcome<u64> {
                 let mut count = 0;
@@ -96,12 +114,29 @@ async fn main() -> Outcome {
                 Ok(count)
             };
             let count: u64 = try_join_all((0..load.clients).map(run_client)).await?.iter().sum();
-            rates[index] += count as f64 / began.elapsed().as_secs_f64() / f64::from(TURNS);
+            sums[index].requests += count as f64;
+            sums[index].seconds += began.elapsed().as_secs_f64();
+            sums[index].cpu_seconds += cpu_seconds_of_others()? - cpu_before;
         }
-        let [keyed, stateless] = rates;
-        println!("{:24} {keyed:10.0} {stateless:10.0} {:6.2}", load.name, keyed / stateless);
+        let [keyed, stateless] = sums.map(|it| it.requests / it.seconds);
+        print!("{:24} {keyed:10.0} {stateless:10.0} {:6.2}", load.name, keyed / stateless);
+        let [keyed, stateless] = sums.map(|it| 1e6 * it.cpu_seconds / it.requests);
+        println!(" {keyed:10.1} {stateless:10.1} {:6.2}", stateless / keyed);
     }
     Ok(())
+}
+
+/// Returns the CPU time of all threads of this machine but the caller's.
+fn cpu_seconds_of_others() -> Outcome<f64> {
+    let field = |path: &str, index: usize| -> Outcome<f64> {
+        let text = std::fs::read_to_string(path)?;
+        Ok(text.split_whitespace().nth(index).ok_or("a file in /proc is too short")?.parse()?)
+    };
+    // The hundredths of a second in programs, in those with a low priority, in the kernel, and in
+    // the two kinds of interrupt.
+    let ticks = [1, 2, 3, 6, 7].into_iter().map(|index| field("/proc/stat", index));
+    let own_nanos = field("/proc/thread-self/schedstat", 0)?;
+    Ok(ticks.sum::<Outcome<f64>>()? / 100.0 - own_nanos / 1e9)
 }
 
 impl Profile {

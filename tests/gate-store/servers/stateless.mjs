@@ -1,5 +1,5 @@
-// Keeps profiles in a table, and none in memory: `node stateless.mjs PORT`. It has as many connections as a gate,
-// and prepares its statements.
+// Keeps profiles in a table, and none in memory: `node stateless.mjs PORT`. It has eight connections, and
+// prepares its statements.
 //
 // A write is a read and a conditional update, which is cheapest for a key with one writer. Once two writers of a key
 // have collided, its writes lock the row in a transaction, which is cheapest for such a key.
