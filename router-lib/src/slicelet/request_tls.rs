@@ -19,6 +19,7 @@ pub(crate) trait RequestPort: Send + Sync {
     /// Waits until the bytes that the program has written so far are on their way to the callers.
     /// The program takes them for sent, and its exit would cut them. Returns the number of
     /// responses that it has given up on.
+    #[cfg_attr(not(feature = "keyed-without-drivers"), expect(dead_code))]
     fn flushed(&self) -> BoxFuture<'static, usize>;
 
     /// Does the same for a drop, after which a program usually exits.
