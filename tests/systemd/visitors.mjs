@@ -29,7 +29,8 @@ async function visit(key) {
 /** @param {number} client */
 async function visitInRounds(client) {
   // The last round begins after the signal, so it sees all that a step has lost.
-  for (let isLast = false; !isLast; ) {
+  let isLast = false;
+  while (!isLast) {
     isLast = isOver;
     for (let key = client; key < counts.length; key += CLIENTS) await Promise.all([visit(key), setTimeout(40)]);
   }
