@@ -105,7 +105,8 @@ async fn the_last_task_does_not_wait_for_nobody() {
     // A task that waited for another to take over its slices would not end during this test.
     cluster.access.task_flags.push("--grace=1h".to_owned());
     let mut task = cluster.start_task("kv-0").unwrap();
-    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
+    // The assigner knows the assignment first, and a task that has yet to get it leaves nothing.
+    task.process.until_logged("serves at");
     task.process.terminate().unwrap();
     let ended = task.process.wait_ended(TEST_TIMEOUT).await.unwrap();
     assert!(ended.success(), "{ended}: {}", task.process.log_tail());
