@@ -58,7 +58,9 @@ pub use crate::owner::key_table::receiving::{KeyOrigin, OfferError, Placement, S
 pub use crate::owner::key_table::saving::{CopyVoid, FlushStatus};
 pub use crate::owner::key_table::sending::BatchOutdated;
 pub use crate::owner::key_table::sockets::SocketStep;
-pub use crate::owner::key_table::stored_key::{StateDigest, StepResult, StoreStep, Ticket};
+pub use crate::owner::key_table::stored_key::{
+    StateDigest, StepResult, StoreStep, Ticket, UnflushedCopy,
+};
 pub use crate::owner::key_table::unloading::UnloadCall;
 
 /// How long an abandoned handler may run on: as long as a move waits for a request by default.

@@ -3,6 +3,7 @@
 
 pub mod stamp;
 pub mod store;
+pub mod row_layout;
 pub mod store_backlog;
 pub mod canary;
 pub mod finishing;

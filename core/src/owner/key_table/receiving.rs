@@ -20,7 +20,7 @@ use crate::owner::key_table::{KeyLimit, KeyTable};
 pub enum KeyOrigin {
     /// A task that can keep the key if it is refused.
     StayingTask,
-    /// A task that drains, or the old server of a reload.
+    /// A task that drains or is cut off from its store, or the old server of a reload.
     LeavingTask,
 }
 

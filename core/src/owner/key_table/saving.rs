@@ -22,7 +22,7 @@ use crate::model::time::Time;
 use crate::owner::key_table::conditions::KeyRight;
 use crate::owner::key_table::entry::{KeyEntry, KeyState, NamedKey, UnloadReason};
 use crate::owner::key_table::stored_key::{
-    ChainOutcome, StateDigest, StepQueue, StepResult, StoreStep, StoredKey, Ticket,
+    ChainOutcome, StateDigest, StepQueue, StepResult, StoreStep, StoredKey, Ticket, UnflushedCopy,
 };
 use crate::owner::key_table::{KeyTable, StateHome};
 use crate::owner::stamp::Stamp;
@@ -167,6 +167,21 @@ impl<S: Clone> KeyTable<S> {
         }
     }
 
+    /// Takes the place of a flush in a task that is cut off from the store. The copy moves anyway,
+    /// because after a failover it may be the only one. The next owner's claim then decides whether
+    /// the row or the copy is newer.
+    pub fn unflushed_copy(&self, key: &NamedKey) -> UnflushedCopy {
+        self.valid_copy(key).map_or(UnflushedCopy::Missing, StoredKey::unflushed)
+    }
+
+    /// Returns true if nobody needs the statement of a key's running chain, so it may fail at once:
+    /// the requests for a load have gone, or a move has copied the key.
+    pub fn is_statement_needless(&self, key: &NamedKey) -> bool {
+        let has_no_copy = self.valid_copy(key).is_none_or(|it| it.version().is_none());
+        let is_only_user = self.keys.get(key).is_some_and(|entry| entry.users() == 1);
+        (has_no_copy && is_only_user) || self.copies.contains_key(key)
+    }
+
     /// Records that a move no longer waits for the flush of a key. The key may stay after all.
     pub fn end_flush(&mut self, key: &NamedKey) {
         let entry =
@@ -188,6 +203,14 @@ impl<S: Clone> KeyTable<S> {
         let entry = self.keys.get_mut(key).expect("a key stays while it has a user");
         let stored = Box::new(StoredKey::carried(token, version, digest));
         self.index.change(key, entry, |entry| entry.stored = Some(stored));
+    }
+
+    /// Checks the row of a key that was carried without a flush.
+    pub fn check_row(&mut self, key: &NamedKey) {
+        if let Some(stored) = self.keys.get_mut(key).and_then(KeyEntry::valid_copy_mut) {
+            stored.ask_check();
+            self.store_queues.add(key, stored);
+        }
     }
 
     /// Checks the rows of all keys, because the database may have gone back to an older copy.

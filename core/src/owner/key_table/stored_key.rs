@@ -73,6 +73,16 @@ pub enum StepResult {
     Failed,
 }
 
+/// The working copy of a task that cannot reach its store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UnflushedCopy {
+    /// The application has no valid state, so the next owner gets the key from the store.
+    Missing,
+    /// It has all changes up to this version, and perhaps some that no caller has seen. `None` if
+    /// it has come from a task without a store, and was never saved.
+    Since(Option<Stamp>),
+}
+
 /// What follows from the result of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ChainOutcome {
@@ -117,6 +127,9 @@ pub(super) struct StoredKey {
     /// former owner knew.
     version: Stamp,
     digest: Option<StateDigest>,
+    /// The newest version whose changes the working copy has. It is above the row's if the database
+    /// has lost a save.
+    confirmed: Stamp,
     /// The state of a save that is in flight, or whose result is unknown.
     unconfirmed: Option<StateDigest>,
     /// Whether the state comes from a task without a store, and has not been saved since.
@@ -163,6 +176,7 @@ impl StoredKey {
             needs_claim: false,
             version: Stamp::ZERO,
             digest: None,
+            confirmed: Stamp::ZERO,
             unconfirmed: None,
             is_adopted: false,
             changes: Demand::default(),
@@ -184,6 +198,7 @@ impl StoredKey {
             needs_claim: version.is_none(),
             version: version.unwrap_or_default(),
             digest: Some(digest),
+            confirmed: version.unwrap_or_default(),
             is_adopted: version.is_none(),
             ..Self::new(token)
         }
@@ -280,6 +295,15 @@ impl StoredKey {
     /// Returns the version of the working copy's last save, if there is a copy.
     pub(super) fn version(&self) -> Option<Stamp> {
         (self.origin != CopyOrigin::Missing).then_some(self.version)
+    }
+
+    /// Returns what a move can say about the working copy without asking the store.
+    pub(super) fn unflushed(&self) -> UnflushedCopy {
+        match self.origin {
+            CopyOrigin::Missing => UnflushedCopy::Missing,
+            _ if self.step == Some(StoreStep::Import) => UnflushedCopy::Missing,
+            _ => UnflushedCopy::Since((!self.is_adopted).then_some(self.confirmed)),
+        }
     }
 
     pub(super) const fn has_work(&self) -> bool {
@@ -381,6 +405,7 @@ impl StoredKey {
         self.origin = CopyOrigin::Claimed(token);
         self.version = version;
         self.digest = Some(digest);
+        self.confirmed = if takes_row { version } else { self.confirmed.max(version) };
         self.unconfirmed = None;
         self.checks.meet();
         if takes_row {
@@ -419,6 +444,7 @@ impl StoredKey {
 
     fn end_save(&mut self, stamp: Stamp) -> ChainOutcome {
         self.version = stamp;
+        self.confirmed = stamp;
         self.digest = self.unconfirmed.take();
         self.checks.meet();
         self.end_round();

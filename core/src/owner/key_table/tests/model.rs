@@ -9,6 +9,7 @@ mod leader;
 mod application;
 mod sockets;
 mod moves;
+mod rows;
 mod store;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -9,7 +9,7 @@ use crate::model::time::Time;
 use crate::owner::key_table::tests::full_scan::check_index;
 use crate::owner::key_table::{
     Conditions, Export, KeyLimit, KeyOrigin, KeyRight, KeyTable, NamedKey, Placement, Pressure,
-    StateDigest, StateHome, StepResult, StoreStep,
+    StateDigest, StateHome, StepResult, StoreStep, UnflushedCopy,
 };
 use crate::owner::stamp::Stamp;
 
@@ -87,6 +87,12 @@ impl Rig {
             }
             "arrive" => self.arrive(words[0], version),
             "move?" => self.seen.push(format!("{:?}", table.flush(key))),
+            "cut-off?" => self.seen.push(match table.unflushed_copy(key) {
+                UnflushedCopy::Since(Some(version)) if version > self.row.version => "newer".into(),
+                UnflushedCopy::Since(Some(_)) => "not newer".into(),
+                other => format!("{other:?}"),
+            }),
+            "needless?" => self.seen.push(table.is_statement_needless(key).to_string()),
             "sweep" => table.unload_idle(now),
             "at" => {
                 let seconds = str::from_utf8(words).unwrap().parse().unwrap();
@@ -242,6 +248,22 @@ fn while_the_store_is_away_only_saved_keys_take_requests() {
         run_loaded("away, write b, run, ready?, back, sweep, run, ready?"),
         "failed, Ok(false), save b, Ok(true)"
     );
+}
+
+#[test]
+fn a_task_that_is_cut_off_sends_a_copy_with_its_last_confirmed_version() {
+    assert_eq!(run("away, open, run, close, cut-off?"), "failed, Missing");
+    assert_eq!(run_loaded("away, write b, run, cut-off?"), "failed, not newer");
+    assert_eq!(run("arrive a, cut-off?"), "Since(None)");
+    // The claim has found the row older, and the task is cut off before it can save again.
+    let set_back = "failover, noticed, step, step, ., cut-off?";
+    assert_eq!(run_loaded(set_back), "newer");
+}
+
+#[test]
+fn a_statement_is_needless_once_its_load_has_no_request_or_its_key_has_a_copy() {
+    assert_eq!(run("open, begin, needless?, close, needless?"), "false, true");
+    assert_eq!(run_loaded("write b, close, begin, needless?, copy, needless?"), "false, true");
 }
 
 #[test]

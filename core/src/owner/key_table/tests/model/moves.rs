@@ -57,10 +57,10 @@ impl World {
         };
         let closed: Vec<usize> = (first..KEYS).filter(may_close).collect();
         if self.store.is_some() {
-            let batch = self.export(me, &[]);
+            let batch = self.export(me, &[], false);
             return Some(Attempt { began, closed, batch, phase: Phase::Flushing });
         }
-        self.offer(me, began, closed)
+        self.offer(me, began, closed, false)
     }
 
     pub(super) fn offer(
@@ -68,8 +68,9 @@ impl World {
         me: usize,
         began: Generation,
         closed: Vec<usize>,
+        is_cut_off: bool,
     ) -> Option<Attempt> {
-        let batch = self.export(me, &union(closed.iter().copied().map(slice)));
+        let batch = self.export(me, &union(closed.iter().copied().map(slice)), is_cut_off);
         let ranges = batch.ranges();
         let first = ranges.first()?.first().0 as usize;
         if !self.tasks[me].table.needs_offer(began, &batch) {
@@ -93,7 +94,7 @@ impl World {
         Some(Attempt { began, closed, batch, phase: Phase::Offered(self.now) })
     }
 
-    fn export(&mut self, me: usize, ranges: &[Slice]) -> Batch<Version> {
+    fn export(&mut self, me: usize, ranges: &[Slice], is_cut_off: bool) -> Batch<Version> {
         let task = &mut self.tasks[me];
         let (mut batch, keys) = task.table.begin_batch(ranges, task.conditions);
         for key in keys {
@@ -105,6 +106,10 @@ impl World {
                 Some(copy) => batch.add(key, copy),
                 None if self.fails(15) => batch.add(key, Export::Busy),
                 None if self.fails(15) => batch.add_failure(key),
+                None if is_cut_off => {
+                    let export = self.export_unflushed(me, &key);
+                    batch.add(key, export);
+                }
                 None if self.store.is_some() => match self.export_saved(me, &key) {
                     Some(export) => batch.add(key, export),
                     None => batch.add_failure(key),
@@ -177,7 +182,11 @@ impl World {
                 task.table.keep_spare(&named(key), state, 1);
                 offer.taken.insert(named(key));
             }
-            Err(StageError::Full) if self.store.is_some() => offer.skipped += 1,
+            Err(StageError::Full)
+                if self.store.as_ref().is_some_and(|it| it.has_exported(state)) =>
+            {
+                offer.skipped += 1;
+            }
             Err(_) => offer.refused.push(tried),
         }
         self.tasks[me].in_flight.push(Work::Offer(offer));

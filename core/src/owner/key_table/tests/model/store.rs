@@ -1,7 +1,8 @@
 //! The model's store, and its requests: they wait for their key, and then for their ticket.
 //!
-//! A statement may fail before or after its effect, or take effect much later. Writes choose among
+//! A batch may fail before or after its effect, or take effect much later. Writes choose among
 //! three values, one of which deletes the key, so a state often changes back to an earlier one.
+//! Each is saved plain, as a base, or as a patch against the base that its task has last sent.
 //!
 //! A request that fails may or may not have an effect. So a key may have the value of the last
 //! write that a caller has seen, or of any later one. That has to hold for each read, and for each
@@ -11,15 +12,21 @@
 //! rooms whose sockets close, and sometimes forgets a key. An operator deletes keys in all runs.
 //!
 //! The exception is a failover, which sets the row of a loaded key back. Its owner then has the
-//! only copy, so no fault may hit that copy until the owner is done with the store.
+//! only copy, so no fault may hit that copy until some owner is done with the store. A task that is
+//! cut off may carry it away meanwhile.
+
+use std::mem::discriminant;
 
 use super::moves::Attempt;
+use super::rows::{Packed, Row, RowOutcome, RowRequest, run_batch};
 use super::{KEYS, Step, Task, Version, Work, World, named};
 use crate::model::generation::Generation;
 use crate::owner::key_table::entry::KeyState;
 use crate::owner::key_table::{
     Export, FlushStatus, KeyRight, NamedKey, StateDigest, StepResult, StoreStep, Ticket,
+    UnflushedCopy,
 };
+use crate::owner::row_layout::{RowContent, SaveVerdict};
 use crate::owner::stamp::Stamp;
 
 const DELETED: u8 = 0;
@@ -32,23 +39,27 @@ pub(super) struct StoreModel {
     rows: [Row; KEYS],
     /// The rows of a replica that lags.
     replica: [Row; KEYS],
-    /// The key whose row a failover has set back, with its owner.
-    set_back: Option<(usize, usize)>,
-    /// The statements that their task has given up, and that may still take effect.
-    delayed: Vec<Statement>,
+    /// The key whose row a failover has set back.
+    set_back: Option<usize>,
+    /// The batches that their task has given up, and that may still take effect.
+    delayed: Vec<Vec<RowRequest>>,
+    /// The deletions that have yet to take effect, by key and stamp.
+    deletions: Vec<(usize, Stamp)>,
+    /// For each task and key, the name and the write of the last base that the task has sent.
+    bases: [[Option<(Stamp, Version)>; KEYS]; 2],
     /// The value of each write, by its version. Version 0 is that of a new key.
     values: Vec<u8>,
     /// For each key, the last write that a caller has seen, and all later ones.
     possible: [Vec<Version>; KEYS],
     /// The states that moves have exported. A table has only their indexes.
-    exported: Vec<(Version, Stamp)>,
+    exported: Vec<ExportedState>,
 }
 
-#[derive(Clone, Copy, Default)]
-struct Row {
-    stamp: Stamp,
-    version: Stamp,
+#[derive(Clone, Copy)]
+struct ExportedState {
     write: Version,
+    version: Stamp,
+    is_unflushed: bool,
 }
 
 /// A step of the table, with the write that the step before has returned.
@@ -59,7 +70,8 @@ pub(super) struct Statement {
     write: Version,
     /// Whether an export has found the mark missing.
     lacks_mark: bool,
-    is_deletion: bool,
+    /// Whether a save has found that the row lacks its base.
+    lacks_base: bool,
 }
 
 pub(super) enum StoreWork {
@@ -111,13 +123,13 @@ impl World {
     /// Checks that a crash of all tasks would lose nothing.
     pub(super) fn check_rows(&mut self) {
         let Some(store) = &mut self.store else { return };
-        store.set_back.take_if(|(key, owner)| {
-            let entry = self.tasks[*owner].table.keys.get(&named(*key));
-            !entry.and_then(|it| it.stored.as_ref()).is_some_and(|it| it.has_work())
-        });
+        store.set_back.take_if(|key| !self.tasks.iter().any(|task| task.may_repair(*key)));
         for (key, row) in store.rows.iter().enumerate() {
-            let is_set_back = store.set_back.is_some_and(|it| it.0 == key);
-            assert!(is_set_back || store.is_possible(key, row.write), "the row of {key} is stale");
+            let is_set_back = store.set_back == Some(key);
+            assert!(
+                store.is_possible(key, row.write()) || is_set_back,
+                "the row of {key} is stale"
+            );
         }
     }
 
@@ -138,9 +150,10 @@ impl World {
         if is_loaded && self.may_lose_memory() && self.fails(10) {
             let store = self.database();
             store.rows[key] = store.replica[key];
-            store.set_back = Some((key, me));
+            store.set_back = Some(key);
             // These were on their way to the old server.
             store.delayed.clear();
+            store.deletions.clear();
             self.tasks.iter_mut().for_each(|task| task.table.check_all_rows());
         }
     }
@@ -168,9 +181,7 @@ impl World {
         }
         let token = self.tasks[me].announced[key].unwrap();
         if let Some(stamp) = self.tasks[me].table.begin_deletion(&named(key), token) {
-            let deletion =
-                Statement { is_deletion: true, ..Statement::new(key, StoreStep::Save(stamp)) };
-            self.database().delayed.push(deletion);
+            self.database().deletions.push((key, stamp));
         }
     }
 
@@ -188,8 +199,14 @@ impl World {
             && self.below(20) == 0
         {
             let index = self.below(count);
-            let mut statement = self.database().delayed.swap_remove(index);
-            self.database().execute(&mut statement);
+            let store = self.database();
+            run_batch(&mut store.rows, &store.delayed.swap_remove(index));
+        }
+        if let count @ 1.. = self.database().deletions.len()
+            && self.below(20) == 0
+        {
+            let index = self.below(count);
+            self.database().delete(index);
         }
     }
 
@@ -271,10 +288,8 @@ impl World {
     fn finish_step(&mut self, me: usize, mut statement: Statement) {
         let key = statement.key;
         let result = match statement.step {
-            _ if self.fails(8) => {
-                self.database().delayed.push(statement);
-                StepResult::Failed
-            }
+            StoreStep::Claim(_) | StoreStep::Save(_) => return self.send_batch(me, statement),
+            _ if self.fails(8) => StepResult::Failed,
             StoreStep::Import => {
                 self.tasks[me].application.put(key, statement.write);
                 self.tasks[me].application.lacks_mark[key] = false;
@@ -290,11 +305,74 @@ impl World {
                     false => StepResult::Exported(self.database().digest(statement.write)),
                 }
             }
-            _ => self.database().execute(&mut statement),
+            StoreStep::Check => StepResult::Checked(self.database().rows[key].version),
         };
-
         let result = if self.fails(15) { StepResult::Failed } else { result };
-        if let Some(step) = self.tasks[me].table.end_store_step(self.now, &named(key), result) {
+        self.end_step(me, statement, result);
+    }
+
+    /// Sends a claim or a save together with the task's others of its kind. They share their fate.
+    fn send_batch(&mut self, me: usize, first: Statement) {
+        let is_alike = |work: &mut Work| matches!(work, Work::Store(StoreWork::Step(it)) if discriminant(&it.step) == discriminant(&first.step));
+        let mut statements = vec![first];
+        for work in self.tasks[me].in_flight.extract_if(.., is_alike) {
+            if let Work::Store(StoreWork::Step(statement)) = work {
+                statements.push(statement);
+            }
+        }
+        let batch: Vec<_> = statements.iter().map(|it| self.request_of(me, it)).collect();
+
+        let outcomes = if self.fails(8) {
+            self.database().delayed.push(batch);
+            None
+        } else {
+            Some(run_batch(&mut self.database().rows, &batch)).filter(|_| !self.fails(15))
+        };
+        for (index, mut statement) in statements.into_iter().enumerate() {
+            let result = match outcomes.as_ref().map(|all| all[index]) {
+                None => StepResult::Failed,
+                Some(RowOutcome::Claimed(version, write)) => {
+                    statement.write = write;
+                    StepResult::Claimed(version, self.database().digest(write))
+                }
+                Some(RowOutcome::Done(SaveVerdict::Saved)) => StepResult::Saved,
+                Some(RowOutcome::Done(SaveVerdict::Refused)) => StepResult::Refused,
+                Some(again @ (RowOutcome::Done(SaveVerdict::LacksBase) | RowOutcome::Locked)) => {
+                    statement.lacks_base |= again != RowOutcome::Locked;
+                    self.tasks[me].begin(statement);
+                    continue;
+                }
+            };
+            self.end_step(me, statement, result);
+        }
+    }
+
+    /// Packs a save in one of the three ways. The model's states have no sizes to choose by.
+    fn request_of(&mut self, me: usize, statement: &Statement) -> RowRequest {
+        let Statement { key, step, write, lacks_base, .. } = *statement;
+        let is_locked = self.fails(15);
+        let way = if lacks_base { 0 } else { self.below(5) };
+        let base = &mut self.database().bases[me][key];
+        let (stamp, content) = match (step, way, *base) {
+            (StoreStep::Claim(stamp), ..) => (stamp, None),
+            (StoreStep::Save(stamp), 1, _) => {
+                (stamp, Some(RowContent::Plain(Packed::Plain(write))))
+            }
+            (StoreStep::Save(stamp), 2.., Some((name, from))) => {
+                (stamp, Some(RowContent::Patch(name, Packed::Patch { from, to: write })))
+            }
+            (StoreStep::Save(stamp), ..) => {
+                *base = Some((stamp, write));
+                (stamp, Some(RowContent::Base(Packed::Compressed(write))))
+            }
+            _ => unreachable!("only claims and saves go in batches"),
+        };
+        RowRequest { key, stamp, content, is_locked }
+    }
+
+    fn end_step(&mut self, me: usize, statement: Statement, result: StepResult) {
+        let key = named(statement.key);
+        if let Some(step) = self.tasks[me].table.end_store_step(self.now, &key, result) {
             self.tasks[me].begin(Statement { step, ..statement });
         }
     }
@@ -323,7 +401,11 @@ impl World {
             is_pending |= table.copy(&named(key)).is_none()
                 && table.flush(&named(key)) == FlushStatus::Pending;
         }
-        if is_pending { Some(attempt) } else { self.offer(me, attempt.began, attempt.closed) }
+        let is_cut_off = self.fails(10);
+        match is_pending && !is_cut_off {
+            true => Some(attempt),
+            false => self.offer(me, attempt.began, attempt.closed, is_cut_off),
+        }
     }
 
     fn continue_snapshot(&mut self, me: usize, key: usize) {
@@ -349,18 +431,36 @@ impl World {
                 Some(Export::Empty)
             }
             FlushStatus::Saved(version) if store.value(write) != DELETED => {
-                store.exported.push((write, version));
-                Some(Export::State(store.exported.len() as Version - 1))
+                Some(store.export(ExportedState { write, version, is_unflushed: false }))
             }
             FlushStatus::Saved(_) | FlushStatus::NoCopy => Some(Export::Empty),
             FlushStatus::Pending | FlushStatus::Failing => None,
+        }
+    }
+
+    /// Exports a key of a task that is cut off from the store.
+    pub(super) fn export_unflushed(&mut self, me: usize, key: &NamedKey) -> Export<Version> {
+        let task = &mut self.tasks[me];
+        let write = task.in_memory(key.hash.0 as usize);
+        task.table.end_flush(key);
+        let UnflushedCopy::Since(Some(version)) = task.table.unflushed_copy(key) else {
+            return Export::Empty;
+        };
+        if task.application.lacks_mark[key.hash.0 as usize] {
+            task.table.note_forgotten(key);
+            return Export::Empty;
+        }
+        let store = self.database();
+        match store.value(write) == DELETED && version == Stamp::ZERO {
+            true => Export::Empty,
+            false => store.export(ExportedState { write, version, is_unflushed: true }),
         }
     }
 }
 
 impl Statement {
     const fn new(key: usize, step: StoreStep) -> Self {
-        Self { key, step, write: 0, lacks_mark: false, is_deletion: false }
+        Self { key, step, write: 0, lacks_mark: false, lacks_base: false }
     }
 }
 
@@ -370,6 +470,12 @@ impl Task {
             self.export_into(&mut statement);
         }
         self.in_flight.push(Work::Store(StoreWork::Step(statement)));
+    }
+
+    /// Returns true if this task may still save a key again, or carries it to one that does.
+    fn may_repair(&self, key: usize) -> bool {
+        let stored = self.table.keys.get(&named(key)).and_then(|it| it.stored.as_ref());
+        stored.is_some_and(|it| it.has_work()) || self.table.copy(&named(key)).is_some()
     }
 
     fn export_into(&self, statement: &mut Statement) {
@@ -390,6 +496,8 @@ impl StoreModel {
             replica: [Row::default(); KEYS],
             set_back: None,
             delayed: Vec::new(),
+            deletions: Vec::new(),
+            bases: [[None; KEYS]; 2],
             values: vec![DELETED],
             possible: [(); KEYS].map(|()| vec![0]),
             exported: Vec::new(),
@@ -397,30 +505,32 @@ impl StoreModel {
     }
 
     pub(super) fn import(&self, task: &mut Task, key: usize, index: Version, token: Generation) {
-        let (write, version) = self.exported[index as usize];
+        let ExportedState { write, version, is_unflushed } = self.exported[index as usize];
         task.application.put(key, write);
         task.application.lacks_mark[key] = false;
         task.table.note_carried(&named(key), token, Some(version), self.digest(write));
+        if is_unflushed {
+            task.table.check_row(&named(key));
+        }
     }
 
-    fn execute(&mut self, statement: &mut Statement) -> StepResult {
-        let row = self.rows[statement.key];
-        match statement.step {
-            StoreStep::Claim(stamp) if stamp >= row.stamp => {
-                self.rows[statement.key].stamp = stamp;
-                statement.write = row.write;
-                StepResult::Claimed(row.version, self.digest(row.write))
-            }
-            StoreStep::Save(stamp) if stamp >= row.stamp => {
-                if statement.is_deletion {
-                    self.possible[statement.key].clear();
-                    statement.write = self.add_write(statement.key, DELETED);
-                }
-                self.rows[statement.key] = Row { stamp, version: stamp, write: statement.write };
-                StepResult::Saved
-            }
-            StoreStep::Check => StepResult::Checked(row.version),
-            _ => StepResult::Refused,
+    /// Returns true if the store is known to have an exported state.
+    pub(super) fn has_exported(&self, index: Version) -> bool {
+        !self.exported[index as usize].is_unflushed
+    }
+
+    fn export(&mut self, state: ExportedState) -> Export<Version> {
+        self.exported.push(state);
+        Export::State(self.exported.len() as Version - 1)
+    }
+
+    fn delete(&mut self, index: usize) {
+        let (key, stamp) = self.deletions.swap_remove(index);
+        let write = self.values.len() as Version;
+        if self.rows[key].save(stamp, RowContent::Plain(Packed::Plain(write))) == SaveVerdict::Saved
+        {
+            self.possible[key].clear();
+            self.add_write(key, DELETED);
         }
     }
 
