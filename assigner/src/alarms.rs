@@ -73,6 +73,8 @@ named_enum! {
         StoreFailing = "store_failing",
         /// A task has so many keys that it soon cannot take those of a task that stops.
         KeysNearLimit = "keys_near_limit",
+        /// A key's state has half of the size at which it could no longer be saved.
+        StateNearLimit = "state_near_limit",
         /// Several processes take the requests of one gate.
         SeveralWorkers = "several_workers",
         /// Callers can reach a server around its gate.

@@ -15,6 +15,7 @@ use mandoline_core::leader::health::{Health, HealthReport};
 use mandoline_core::leader::machine::{Leader, LeaderAction, LeaderEvent};
 use mandoline_core::log::state::ClusterState;
 use mandoline_core::model::name::JobName;
+use mandoline_core::model::store_report::{StoreReach, StoreStatus};
 use mandoline_core::model::time::Time;
 use mandoline_distributor::clock::TokioClock;
 use tokio::sync::{mpsc, watch};
@@ -247,6 +248,10 @@ const fn may_advance_deadline(event: &LeaderEvent) -> bool {
             | LeaderEvent::LeadershipConfirmed(_)
             | LeaderEvent::Reported { .. }
             | LeaderEvent::ExportProgressed { .. }
+            | LeaderEvent::StoreReported {
+                status: StoreStatus { reach: StoreReach::Reached | StoreReach::Unknown, .. },
+                ..
+            }
             | LeaderEvent::HealthChecked {
                 report: HealthReport { health: Health::Passing, .. },
                 ..

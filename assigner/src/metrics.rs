@@ -7,7 +7,7 @@ use mandoline_control_port::metric_table::{MetricRow, record};
 use mandoline_control_port::open_metrics::OpenMetricsRecorder;
 use mandoline_core::leader::caller_reports::CallerTotals;
 use mandoline_core::log::state::Job;
-use mandoline_core::model::work_report::StoreReport;
+use mandoline_core::model::store_report::StoreReport;
 use metrics::{Counter, LabelSet, counter, describe_counter, labels, with_local_recorder};
 use tonic::Code;
 
@@ -461,7 +461,11 @@ mod tests {
             job: &job,
             incidents: IncidentCounts { tasks_lost: 2, leases_ended: 5 },
             losses: LossCounts { keys: 14, answers: 16 },
-            stores: vec![StoreReport { latency_micros: 1_500, unsaved_keys: 17, problem: None }],
+            stores: vec![StoreReport {
+                latency_micros: 1_500,
+                unsaved_keys: 17,
+                ..StoreReport::default()
+            }],
             round,
             brake: Some(BrakeReading { missing: 6, held_for: Duration::from_secs(90) }),
             callers: CallerTotals {

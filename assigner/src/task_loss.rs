@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::name::TaskName;
+use mandoline_core::model::text::counted;
 use mandoline_core::model::work_report::{
-    LastReport, LossCause, Losses, StateAtRisk, counted, describe_slice_losses,
+    LastReport, LossCause, Losses, StateAtRisk, describe_slice_losses,
 };
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;

@@ -11,9 +11,10 @@ use mandoline_core::leader::caller_reports::{AVOIDED_MAX, CALLERS_MAX};
 use mandoline_core::log::command::{Command, EndReason};
 use mandoline_core::model::name::{JobName, TaskName};
 use mandoline_core::model::origin::WallTime;
+use mandoline_core::model::store_report::{HeavyKeys, StoreReport};
 use mandoline_core::model::task::{SessionId, TASKS_MAX, Task, TaskPhase};
 use mandoline_core::model::work_report::{
-    LastReport, PendingWork, ServerFaults, StateAtRisk, StoreReport, WorkReport,
+    LastReport, PendingWork, ServerFaults, StateAtRisk, WorkReport,
 };
 use mandoline_core::owner::key_capacity::KeyUsage;
 use mandoline_plumbing::lock::lock;
@@ -27,6 +28,8 @@ use crate::task_loss::TaskLoss;
 const CURRENT_FOR: Duration = Duration::from_secs(20);
 /// A few for each task of the largest job. Beyond that, new processes wait for old ones to expire.
 const PROCESSES_MAX: usize = 4 * TASKS_MAX;
+/// A reason that lasts for longer wakes the tasks again.
+const WAKE_FOR: Duration = Duration::from_secs(30);
 /// A caller is forgotten after this many of its windows without a report.
 const REPORT_LIFETIME_WINDOWS: u32 = 3;
 
@@ -41,6 +44,8 @@ struct JobWork {
     /// The requests that each caller has at drained tasks, and when that report expires.
     last_requests: BTreeMap<u64, (Vec<pb::RequestCount>, Instant)>,
     counts: LossCounts,
+    /// When the tasks without keys last had a reason to poll their store.
+    woken_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -163,6 +168,21 @@ impl WorkBoard {
     pub(crate) fn stores(&self, job: &JobName) -> BTreeMap<SessionId, StoreReport> {
         let all = self.current(job, |report| report.store.clone()).into_iter();
         all.filter_map(|(session, store)| Some((session, store?))).collect()
+    }
+
+    /// Returns the keys that cost the store of each task most.
+    pub(crate) fn heavy_keys(&self, job: &JobName) -> BTreeMap<SessionId, HeavyKeys> {
+        self.current(job, |report| report.heavy_keys.clone().unwrap_or_default())
+    }
+
+    /// Makes the job's tasks poll their store for a while, from their next heartbeat on.
+    pub(crate) fn wake_tasks(&self, job: &JobName) {
+        self.lock().entry(job.clone()).or_default().woken_at = Some(Instant::now());
+    }
+
+    /// Returns true if the job's tasks may stop polling their store while they have no keys.
+    pub(crate) fn may_sleep(&self, job: &JobName) -> bool {
+        self.lock().get(job).and_then(|it| it.woken_at).is_none_or(|at| at.elapsed() >= WAKE_FOR)
     }
 
     fn current<T>(&self, job: &JobName, part: impl Fn(&WorkReport) -> T) -> BTreeMap<SessionId, T> {

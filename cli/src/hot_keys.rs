@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use mandoline_cli_support::assigner_client::AdminStub;
 use mandoline_cli_support::status_output::{has_too_few_requests, units};
 use mandoline_cli_support::text_table::TextTable;
@@ -28,8 +28,12 @@ use crate::admin_commands::AdminArgs;
 /// path, because other keys are often secrets. If the cluster has an access file, you need the
 /// permission `operate` to see these texts.
 ///
+/// In a job with a store, --by ranks the keys by what they cost the store. Each task reports ten
+/// keys for that.
+///
 /// Examples:
 ///   mandoline hot kv
+///   mandoline hot kv --by size
 ///   mandoline hot kv --most 100 --json | jq -r '.hot[].key'
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
@@ -39,22 +43,79 @@ pub(crate) struct HotArgs {
     /// The largest number of keys to show
     #[arg(short = 'n', long, default_value_t = 20, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=1_000))]
     most: u32,
+    /// What to rank the keys by
+    #[arg(long, value_enum, default_value_t = Order::Load)]
+    by: Order,
     #[command(flatten)]
     ask: AdminArgs,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Order {
+    /// Their load
+    Load,
+    /// The size of their state, for the keys in memory
+    Size,
+    /// The longest time for which a response has waited for a save, in the last minute
+    HeldTime,
+}
+
 /// Runs `hot`.
 pub(crate) async fn run(args: HotArgs) -> Result<ExitCode, UserError> {
-    let HotArgs { job, most, ask } = args;
+    let HotArgs { job, most, by, ask } = args;
     let Some((client, status)) = ask.find_job(&job).await? else { return Ok(ExitCode::from(1)) };
-    let request = pb::ListHotRequest { job: job.to_string(), most };
+    let order = match by {
+        Order::Load => pb::HotOrder::Load,
+        Order::Size => pb::HotOrder::Size,
+        Order::HeldTime => pb::HotOrder::HeldTime,
+    };
+    let request = pb::ListHotRequest { job: job.to_string(), most, order: order.into() };
     let reply = client.ask(request, AdminStub::list_hot).await?;
+    if reply.order() != order {
+        return Err(UserError::new("the assigners rank keys only by their load")
+            .try_this("update the assigners, or leave --by out"));
+    }
+    if by != Order::Load {
+        let (json, text) = describe_costs(&job, by, &reply.hot);
+        ask.output.print(&json, text);
+        return Ok(ExitCode::SUCCESS);
+    }
+
     let mut text = as_text(&job, &reply);
     if !reply.hot.is_empty() && has_too_few_requests(&status) {
         text += "The job has had too few requests to judge: this order may be chance.\n";
     }
     ask.output.print(&as_json(&job, &reply), text);
     Ok(ExitCode::SUCCESS)
+}
+
+/// Describes keys by their size or their held time.
+fn describe_costs(job: &JobName, by: Order, keys: &[pb::Hot]) -> (Value, String) {
+    let (field, heading) =
+        if by == Order::Size { ("bytes", "SIZE") } else { ("held_seconds", "HELD") };
+    let mut table = TextTable::new(&["KEY", heading, "TASKS"]);
+    let mut rows = Vec::new();
+    for hot in keys {
+        let number = hot.figure as f64;
+        let (figure, shown) = match by == Order::Size {
+            true => (json!(hot.figure), format!("{:.1} KiB", number / 1_024.0)),
+            false => (json!(number / 1e6), format!("{:.1}ms", number / 1e3)),
+        };
+        table.row([name(hot), shown, hot.tasks.join(",")]);
+        rows.push(json!({
+            "key": (!hot.text.is_empty()).then(|| String::from_utf8_lossy(&hot.text)),
+            "slice_key": slice(hot).first().to_string(),
+            field: figure,
+            "tasks": hot.tasks,
+        }));
+    }
+    let text = match keys {
+        [] => format!(
+            "job {job} has no such keys: only tasks with a store report them, while their keys are in use\n"
+        ),
+        _ => table.to_string(),
+    };
+    (json!({ "job": job.as_str(), "hot": rows }), text)
 }
 
 fn share(load: u64, reply: &pb::ListHotReply) -> f64 {
@@ -134,11 +195,11 @@ mod tests {
     fn hot(first: u64, last: u64, text: &[u8], load: u64) -> pb::Hot {
         let slice = Slice::new(SliceKey(first), SliceKey(last)).unwrap();
         let tasks = vec!["kv-1".to_owned(), "kv-2".to_owned()];
-        pb::Hot { slice: Some(slice.into()), text: text.to_vec().into(), load, tasks }
+        pb::Hot { slice: Some(slice.into()), text: text.to_vec().into(), load, tasks, figure: 0 }
     }
 
     fn reply(hot: Vec<pb::Hot>) -> pb::ListHotReply {
-        pb::ListHotReply { hot, total: 200_000 }
+        pb::ListHotReply { hot, total: 200_000, ..Default::default() }
     }
 
     fn kv() -> JobName {

@@ -18,6 +18,7 @@ mod moves;
 mod explain;
 mod planning;
 mod jobs;
+mod store_upgrade;
 mod store_commands;
 mod access_commands;
 mod snapshots;

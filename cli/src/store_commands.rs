@@ -1,4 +1,4 @@
-//! The commands `store bind`, `store remove`, `store show` and `store delete`.
+//! The commands `store bind`, `store remove`, `store upgrade`, `store show` and `store delete`.
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -8,7 +8,9 @@ use clap::Subcommand;
 use mandoline::key_engine::{Stamp, Store as _};
 use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
 use mandoline_config_values::text::{one_line, printable};
+use mandoline_core::model::database_identity::DatabaseIdentity;
 use mandoline_core::model::generation::Generation;
+use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::name::JobName;
 use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
@@ -17,6 +19,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::admin_commands::AdminArgs;
+use crate::store_upgrade::upgrade;
 
 /// Manages the store: the database in which a job's tasks save their state
 #[derive(Debug, Subcommand)]
@@ -37,9 +40,10 @@ pub(crate) enum StoreCommand {
     Bind {
         /// The job's name
         job: JobName,
-        /// Take over rows that the database has for this name: those of another cluster, for
-        /// example after you have restored the assigners, or those of a deleted job. Stop their
-        /// tasks first
+        /// Accept what the job would refuse. That can be the rows of a deleted job, or of another
+        /// cluster, as after a restore of the assigners: stop their tasks first. It can also be
+        /// this database in place of the job's, after you have restored, moved or upgraded it, or
+        /// new tables in place of dropped ones
         #[arg(long)]
         take_over: bool,
         #[command(flatten)]
@@ -58,6 +62,22 @@ pub(crate) enum StoreCommand {
         #[command(flatten)]
         ask: AdminArgs,
     },
+    /// Brings a store of Mandoline 0.1.1 to the newest format, which saves large states cheaply
+    ///
+    /// Run this once for each database, after you have updated all tasks that use it, with the URL
+    /// of the tables' owner in MANDOLINE_STORE. The jobs go on running, and no state is rewritten.
+    /// Afterwards, you cannot go back to tasks of 0.1.1. A new store needs no upgrade.
+    ///
+    /// Example: mandoline store upgrade
+    Upgrade {
+        /// Go on although the database has jobs that this cluster does not know, because they are
+        /// deleted or belong to another cluster. If their tasks run 0.1.1, they can load no more
+        /// keys
+        #[arg(long)]
+        ignore_unknown_jobs: bool,
+        #[command(flatten)]
+        ask: AdminArgs,
+    },
     /// Prints the saved state of a key; exits with 1 if it has none
     ///
     /// The command reads the database in MANDOLINE_STORE directly, and calls no task.
@@ -66,7 +86,7 @@ pub(crate) enum StoreCommand {
     Show {
         /// The job's name
         job: JobName,
-        /// The key, as the application writes it
+        /// The key, as the application writes it, or `@` and its hash, as alarms and logs print it
         key: String,
         /// Print the bytes unchanged, for example to redirect them to a file
         #[arg(long)]
@@ -78,13 +98,13 @@ pub(crate) enum StoreCommand {
     ///
     /// This is safe while the job runs. The key's owner evicts its copy, and deletes the saved
     /// state without reading it. Requests in flight for the key fail, and its sockets close. The
-    /// command takes about a second, and needs the environment variable MANDOLINE_STORE.
+    /// command takes a second or two, and needs the environment variable MANDOLINE_STORE.
     ///
     /// Example: mandoline store delete carts user-17
     Delete {
         /// The job's name
         job: JobName,
-        /// The key, as the application writes it
+        /// The key, as the application writes it, or `@` and its hash, as alarms and logs print it
         key: String,
         #[command(flatten)]
         ask: AdminArgs,
@@ -99,6 +119,9 @@ pub(crate) async fn run(command: StoreCommand) -> Result<ExitCode, UserError> {
             bind(&url()?, &job, if take_over { TakeOver::Yes } else { TakeOver::No }, &ask).await
         }
         StoreCommand::Remove { job, ask } => remove(&job, &ask).await,
+        StoreCommand::Upgrade { ignore_unknown_jobs, ask } => {
+            upgrade(&url()?, ignore_unknown_jobs, &ask).await
+        }
         StoreCommand::Show { job, key, raw, ask } => show(&url()?, &job, &key, raw, &ask).await,
         StoreCommand::Delete { job, key, ask } => delete(&url()?, &job, &key, &ask).await,
     }
@@ -112,14 +135,10 @@ async fn bind(
 ) -> Result<ExitCode, UserError> {
     let Some((client, status)) = ask.find_job(job).await? else { return Ok(ExitCode::from(1)) };
     let incarnation = generation_of(&status)?.incarnation;
-    let database = Database::create(url).await.map_err(UserError::new)?;
-    if !status.store_id.is_empty() && status.store_id != database.id() {
-        return Err(UserError::new(format!("job {job} has another store"))
-            .because("its keys would start empty in this database")
-            .try_this(format!(
-                "check the URL. To go on without the saved state, stop all tasks and run `mandoline store remove {job}`"
-            )));
-    }
+    let recorded = recorded_database(&status);
+    let database = open_for_binding(url, job, &status, take_over).await?;
+    let is_moved =
+        database.identity().zip(recorded).is_some_and(|(it, old)| it.check(old).is_err());
 
     let has_old_rows = status.never_had_store
         && database.last_writer(job).await.map_err(UserError::new)? == Some(incarnation);
@@ -127,12 +146,14 @@ async fn bind(
         return Err(UserError::new(Error::DeletedJob(job.clone())));
     }
     let outcome = database.bind(job, incarnation, take_over).await.map_err(UserError::new)?;
-    if has_old_rows || (status.never_had_store && outcome == BindOutcome::TakenOver) {
-        // The job has state from here on, so it must not wait for a first task to record its store.
-        set_store(&client, job, database.id()).await?;
+    // A new job with rows has state from here on, so it must not wait for a first task to record
+    // its store.
+    if is_moved || has_old_rows || (status.never_had_store && outcome == BindOutcome::TakenOver) {
+        set_store(&client, job, Some(&database)).await?;
     }
 
     let (result, text) = match outcome {
+        _ if is_moved => ("taken_over", "uses this database from now on"),
         BindOutcome::Bound => ("bound", "is bound to the database"),
         BindOutcome::Unchanged => ("unchanged", "was bound to the database already"),
         BindOutcome::TakenOver => ("taken_over", "has taken over its rows from another cluster"),
@@ -148,17 +169,66 @@ async fn bind(
     Ok(ExitCode::SUCCESS)
 }
 
+/// Opens a database that has the job's store, or may become it.
+///
+/// New tables may take the place of the job's only in its own database. Anywhere else they are more
+/// likely the result of a wrong URL.
+async fn open_for_binding(
+    url: &str,
+    job: &JobName,
+    status: &pb::JobStatus,
+    take_over: TakeOver,
+) -> Result<Database, UserError> {
+    if status.store_id.is_empty() {
+        return Database::create(url).await.map_err(UserError::new);
+    }
+    let recorded = recorded_database(status);
+    let refusal = UserError::new(format!("job {job} has another store"));
+
+    if take_over == TakeOver::No && recorded.is_some() {
+        // This creates no tables, which would be in the way of a restore.
+        return match Database::open_recorded(url, recorded).await {
+            Ok(database) if database.id() == status.store_id => Ok(database),
+            Ok(_) | Err(Error::NoTables) => Err(refusal.because("this database lacks the job's tables").try_this(
+                "check the URL. If the tables were dropped, restore them. Without a backup, add --take-over: the tasks then save the keys in their memory, and all other keys start empty",
+            )),
+            Err(error) => Err(UserError::new(error)),
+        };
+    }
+
+    let mut database = Database::create(url).await.map_err(UserError::new)?;
+    let is_own_database =
+        database.identity().zip(recorded).is_some_and(|(it, old)| it.check(old).is_ok());
+    if database.id() == status.store_id
+        || is_own_database
+            && database.replace_store(&status.store_id).await.map_err(UserError::new)?
+    {
+        return Ok(database);
+    }
+    Err(refusal.because("its keys would start empty in this database").try_this(format!(
+        "check the URL. To go on without the saved state, stop all tasks and run `mandoline store remove {job}`"
+    )))
+}
+
 async fn remove(job: &JobName, ask: &AdminArgs) -> Result<ExitCode, UserError> {
     let Some((client, _)) = ask.find_job(job).await? else { return Ok(ExitCode::from(1)) };
-    set_store(&client, job, "").await?;
+    set_store(&client, job, None).await?;
     let text =
         format!("job {job} has no store; to give it one, run `mandoline store bind {job}`\n");
     ask.output.print(&json!({ "job": job.as_str(), "result": "removed" }), text);
     Ok(ExitCode::SUCCESS)
 }
 
-async fn set_store(client: &AssignerClient, job: &JobName, id: &str) -> Result<(), UserError> {
-    let request = pb::SetJobStoreRequest { job: job.to_string(), store_id: id.to_owned() };
+async fn set_store(
+    client: &AssignerClient,
+    job: &JobName,
+    store: Option<&Database>,
+) -> Result<(), UserError> {
+    let request = pb::SetJobStoreRequest {
+        job: job.to_string(),
+        store_id: store.map_or("", Database::id).to_owned(),
+        database: store.and_then(Database::identity).as_ref().map(Into::into),
+    };
     client.change(request, "mandoline changes", AdminStub::set_job_store).await.map(drop)
 }
 
@@ -170,7 +240,10 @@ async fn show(
     ask: &AdminArgs,
 ) -> Result<ExitCode, UserError> {
     let database = Database::open(url).await.map_err(UserError::new)?;
-    let Some(state) = find_state(&database, job, key).await? else { return Ok(ExitCode::from(1)) };
+    let key = &resolve(&database, job, key).await?;
+    let Some(state) = database.state(job, key).await.map_err(UserError::new)? else {
+        return Ok(no_state(job, key));
+    };
     if is_raw {
         let written = std::io::stdout().write_all(&state).and_then(|()| std::io::stdout().flush());
         written.map_err(|error| UserError::new("cannot write the state").because(error))?;
@@ -192,12 +265,16 @@ async fn delete(
     key: &str,
     ask: &AdminArgs,
 ) -> Result<ExitCode, UserError> {
-    let Some((_, status)) = ask.find_job(job).await? else { return Ok(ExitCode::from(1)) };
+    let Some((client, status)) = ask.find_job(job).await? else { return Ok(ExitCode::from(1)) };
     let generation = generation_of(&status)?;
-    let database = Database::open(url).await.map_err(UserError::new)?;
+    let database =
+        Database::open_recorded(url, recorded_database(&status)).await.map_err(UserError::new)?;
     database.check_binding(job, generation.incarnation).await.map_err(UserError::new)?;
-    if find_state(&database, job, key).await?.is_none() {
-        return Ok(ExitCode::from(1));
+    let key = &resolve(&database, job, key).await?;
+    match database.state(job, key).await {
+        Ok(Some(_)) | Err(Error::DamagedRow(..)) => {}
+        Ok(None) => return Ok(no_state(job, key)),
+        Err(error) => return Err(UserError::new(error)),
     }
 
     database.request_deletion(job, key).await.map_err(UserError::new)?;
@@ -214,6 +291,11 @@ async fn delete(
                 .because(format!("its owner has not done so within {DELETION_TIMEOUT:?}"))
                 .try_this(format!("check the owner and its store: mandoline explain {job} KEY")));
         }
+        // An owner without keys does not poll. A new leader has to hear this too, and under one of
+        // 0.1.1, which lacks the call, no task sleeps.
+        drop(
+            client.ask(pb::WakeTasksRequest { job: job.to_string() }, AdminStub::wake_tasks).await,
+        );
         sleep(POLL_EVERY).await;
     }
     let json = json!({ "job": job.as_str(), "key": key, "result": "deleted" });
@@ -221,18 +303,27 @@ async fn delete(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns a key's state. If it has none, prints that.
-async fn find_state(
-    database: &Database,
-    job: &JobName,
-    key: &str,
-) -> Result<Option<Vec<u8>>, UserError> {
-    let state = database.state(job, key).await.map_err(UserError::new)?;
-    if state.is_none() {
-        eprintln!("job {job} has no saved state for the key {}", one_line(key));
-        eprintln!("  try: check the job's name with `mandoline job list`; `dev` calls its job app");
-    }
-    Ok(state)
+/// Returns the key that an argument names. A key may look like a hash, and then it goes first.
+async fn resolve(database: &Database, job: &JobName, argument: &str) -> Result<String, UserError> {
+    let hash = argument.strip_prefix('@').filter(|digits| digits.len() == HASH_DIGITS);
+    let hash = hash.and_then(|digits| digits.parse::<SliceKey>().ok());
+    let found = match hash {
+        Some(hash) if database.state(job, argument).await == Ok(None) => {
+            database.key_with_hash(job, hash).await.map_err(UserError::new)?
+        }
+        _ => None,
+    };
+    Ok(found.unwrap_or_else(|| argument.to_owned()))
+}
+
+fn no_state(job: &JobName, key: &str) -> ExitCode {
+    eprintln!("job {job} has no saved state for the key {}", one_line(key));
+    eprintln!("  try: check the job's name with `mandoline job list`; `dev` calls its job app");
+    ExitCode::from(1)
+}
+
+fn recorded_database(status: &pb::JobStatus) -> Option<DatabaseIdentity> {
+    status.database?.try_into().ok()
 }
 
 fn generation_of(status: &pb::JobStatus) -> Result<Generation, UserError> {
@@ -242,4 +333,6 @@ fn generation_of(status: &pb::JobStatus) -> Result<Generation, UserError> {
 }
 
 /// An owner looks for requests once a second.
-const POLL_EVERY: Duration = Duration::from_millis(100);
+const POLL_EVERY: Duration = Duration::from_millis(250);
+/// Alarms and logs print all digits of a hash.
+const HASH_DIGITS: usize = 16;

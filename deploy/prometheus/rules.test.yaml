@@ -278,6 +278,17 @@ tests:
             exp_annotations: {summary: "A task has over 60 % of the keys that it may have", runbook: "docs/operations.md#keys_near_limit"}
   - interval: 1m
     input_series:
+      - {series: 'mandoline_assigner_alarms{alarm="state_near_limit",instance="a"}', values: '0 0 1x10'}
+      - {series: 'mandoline_assigner_alarms{alarm="state_near_limit",instance="b"}', values: '0x13'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: MandolineStateNearLimit, exp_alerts: []}
+      - eval_time: 5m
+        alertname: MandolineStateNearLimit
+        exp_alerts:
+          - exp_labels: {severity: "ticket", alarm: "state_near_limit"}
+            exp_annotations: {summary: "The state of a key has half of the size that it may have", runbook: "docs/operations.md#state_near_limit"}
+  - interval: 1m
+    input_series:
       - {series: 'mandoline_assigner_alarms{alarm="several_workers",instance="a"}', values: '0 0 1x10'}
       - {series: 'mandoline_assigner_alarms{alarm="several_workers",instance="b"}', values: '0x13'}
     alert_rule_test:

@@ -177,6 +177,13 @@ groups:
         annotations:
           summary: A task has over 60 % of the keys that it may have
           runbook: docs/operations.md#keys_near_limit
+      - alert: MandolineStateNearLimit
+        expr: max by (alarm) (mandoline_assigner_alarms{alarm="state_near_limit"}) > 0
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          summary: The state of a key has half of the size that it may have
+          runbook: docs/operations.md#state_near_limit
       - alert: MandolineSeveralWorkers
         expr: max by (alarm) (mandoline_assigner_alarms{alarm="several_workers"}) > 0
         for: 2m

@@ -43,6 +43,9 @@ pub struct CarriedKey {
     pub state: Bytes,
     /// The version in which the job's store has these bytes. `None` if the owner has no store.
     pub version: Option<Stamp>,
+    /// Whether the owner cannot reach the store. The bytes may then have changes beyond that
+    /// version, and the store may have another one.
+    pub is_unflushed: bool,
 }
 
 /// What the next owner has done with a batch.
@@ -83,8 +86,8 @@ impl CarriedKey {
     /// Returns the most bytes that the key takes in an encoded batch.
     pub fn wire_bytes(&self) -> usize {
         // The hash takes nine, and three tags with their lengths take at most six each. A version
-        // takes 24, and two for its tag and length.
-        self.text.len() + self.state.len() + 27 + self.version.map_or(0, |_| 26)
+        // takes 24, and two for its tag and length. The flag takes two.
+        self.text.len() + self.state.len() + 29 + self.version.map_or(0, |_| 26)
     }
 }
 
@@ -94,7 +97,7 @@ values! {
 }
 message!(CarryOffer = CarryOffer { batch, ranges, bytes });
 message!(CarriedBatch = CarriedBatch { keys });
-message!(CarriedKey = CarriedKey { hash, text, state, version });
+message!(CarriedKey = CarriedKey { hash, text, state, version, is_unflushed });
 message!(CarryReceipt = CarryReceipt { tried, refused });
 message!(CarryRefusal = CarryRefusal { index, why });
 
@@ -118,6 +121,7 @@ mod tests {
             text: "ä".repeat(length.min(500)).into(),
             state: vec![0xff; length].into(),
             version: (length != 1).then_some(Stamp { count: length as u64, ..Stamp::ZERO }),
+            is_unflushed: length > 1,
         };
         for lengths in [&[][..], &[0], &[1, 0, 3 << 20]] {
             let batch = CarriedBatch { keys: lengths.iter().copied().map(key).collect() };

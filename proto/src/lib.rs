@@ -44,6 +44,7 @@ pub mod task_secret;
 pub mod task_labels;
 pub mod task;
 pub mod session;
+mod store_report;
 pub mod work_report;
 pub mod transfer;
 pub mod carry;

@@ -250,7 +250,9 @@ pub fn leader_message(reply: Reply) -> Option<LeaderMessage> {
             LeaderMessage::Refused(Refusal { code, message: refused.message })
         }
         // These are for the shell, and not for the state machine of the session.
-        Reply::Update(_) | Reply::Warning(_) | Reply::Callers(_) => return None,
+        Reply::Update(_) | Reply::Warning(_) | Reply::Callers(_) | Reply::StoreOrders(_) => {
+            return None;
+        }
     })
 }
 

@@ -116,6 +116,7 @@ impl Field<pb::Job> for Job {
             deleting: self.deleting,
             store_id: self.store.id().unwrap_or_default().to_owned(),
             never_had_store: self.store == JobStore::New,
+            database: self.database.to_wire(),
         }
     }
 
@@ -136,6 +137,7 @@ impl Field<pb::Job> for Job {
             specs: Arc::new(specs.into_iter().collect()),
             began: read(job.began, "began")?,
             deleting: job.deleting,
+            database: read(job.database, "database")?,
             store: match job.store_id {
                 id if !id.is_empty() => JobStore::Id(id),
                 _ if job.never_had_store => JobStore::New,

@@ -3,12 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
-use mandoline_core::model::key_hash::KeyText;
+use mandoline_core::model::store_report::{HeavyKeys, LISTED_KEYS_MAX};
 use mandoline_core::model::work_report::{
     CarryReport, HARMED_KEYS_MAX, LastReport, LossCause, Losses, MovedKeys, NAMED_KEYS_MAX,
-    PROBLEM_MAX_CHARS, PendingWork, ServerFaults, StateAtRisk, StayReason, StayingKey, StoreReport,
-    WorkReport,
+    PROBLEM_MAX_CHARS, PendingWork, ServerFaults, StateAtRisk, StayReason, StayingKey, WorkReport,
 };
 
 use crate::error::WireError;
@@ -17,7 +15,6 @@ use crate::pb;
 use crate::pb::session_request::Request;
 
 values! {
-    KeyText as Bytes: it => Bytes::copy_from_slice(it.as_bytes()), it => Ok(Self::new(&it));
     BTreeMap<LossCause, u64> as BTreeMap<String, u64>:
         it => it.iter().map(|(cause, keys)| (cause.to_string(), *keys)).collect(),
         it => Ok(known_causes(&it));
@@ -41,9 +38,18 @@ message!(LastReport = LastReport { task, session, process, is_gate, losses, at_r
 message!(ServerFaults = ServerFaults { workers, is_exposed });
 message!(MovedKeys = MovedKeys { with_state, empty });
 message!(CarryReport = CarryReport { max_keys, moved; stop_time = stop_time_ms, grace = grace_ms });
-message!(StoreReport = StoreReport { latency_micros, unsaved_keys, problem });
 message!(
-    WorkReport = WorkReport { pending, loaded_keys, loaded_slices, losses, server, carry, store }
+    WorkReport = WorkReport {
+        pending,
+        loaded_keys,
+        loaded_slices,
+        losses,
+        server,
+        carry,
+        store,
+        store_status,
+        heavy_keys
+    }
 );
 
 /// Returns the field for the report in a request, if it has one.
@@ -62,6 +68,13 @@ pub fn take_work_report(request: &mut pb::SessionRequest) -> Option<Result<WorkR
     Some(report.map(|mut report: WorkReport| {
         report.pending.named.truncate(NAMED_KEYS_MAX);
         report.losses.harmed.truncate(HARMED_KEYS_MAX);
+        if let Some(status) = &mut report.store_status {
+            status.unanswered_loads.truncate(LISTED_KEYS_MAX);
+        }
+        if let Some(HeavyKeys { largest, longest_held }) = &mut report.heavy_keys {
+            largest.truncate(LISTED_KEYS_MAX);
+            longest_held.truncate(LISTED_KEYS_MAX);
+        }
         let problems = [&mut report.pending.problem, &mut report.losses.problem];
         for problem in problems.into_iter().chain(report.store.as_mut().map(|it| &mut it.problem)) {
             *problem = problem.as_deref().map(one_short_line);

@@ -17,6 +17,7 @@ use mandoline_core::session::{
     DrainStage, LeaderMessage, NewStream, OpeningRequest, SessionAction, SessionEvent,
     SessionSettings, StreamEvent, TaskMessage, TaskSession, TaskSessionConfig,
 };
+use mandoline_plumbing::lock::lock;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request;
@@ -264,6 +265,12 @@ impl Session {
             Reply::Callers(callers) => {
                 self.config.port_guard.set_callers(job_callers(callers, &self.config.job));
             }
+            Reply::StoreOrders(orders) => match orders.try_into() {
+                Ok(orders) => lock(&self.config.owned.ledger).store_orders = orders,
+                Err(error) => {
+                    tracing::warn!(%error, "Cannot read the leader's orders for the store");
+                }
+            },
             reply => return leader_message(reply).map(StreamEvent::Message),
         }
         None
@@ -371,6 +378,8 @@ impl Session {
         self.fallback = None;
         self.reports.set_interval(settings.report_every, Instant::now());
         self.waits_for_state = settings.waits_for_state;
+        // Only a leader that sends orders can wake the task, and one of 0.1.1 sends none.
+        lock(&self.config.owned.ledger).store_orders.may_sleep = false;
         started.cancel();
         state.send_replace(State::Attached { session: settings.session, leader });
         control.serves_for_predecessor.store(false, Ordering::Relaxed);

@@ -117,7 +117,7 @@ class History:
         self.check()
 
     def saved(self, key: str) -> list[str]:
-        state = self.service.database.state(key)
+        state = self.service.saved_state(key)
         return json.loads(state)["ids"] if state else []
 
     def forget(self, key: str) -> None:

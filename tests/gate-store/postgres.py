@@ -66,7 +66,11 @@ class Postgres:
         """Returns the rows without a heading."""
         return subprocess.run(self.psql(), input=statements, stdout=subprocess.PIPE, text=True, check=True).stdout[:-1]
 
+    def is_packed(self, key: str) -> bool:
+        return bool(self.sql(f"SELECT 1 FROM mandoline_state WHERE key = {literal(key)} AND base IS NOT NULL"))
+
     def state(self, key: str) -> str:
+        """Returns a state that is not packed."""
         return self.sql(f"SELECT convert_from(state, 'UTF8') FROM mandoline_state WHERE key = {literal(key)}")
 
     def write_state(self, key: str, state: str) -> None:

@@ -47,9 +47,12 @@ class Service(Cluster):
         address = [] if "--gate" in options else ["--gate", f"127.0.0.1:{gate}"]
         return [*line.split(), *address, "--", *(server or lists_server(name))]
 
-    def start_gate(self, name: str, options: str = "", server: list[str] | None = None) -> None:
+    def start_gate(self, name: str, options: str = "", server: list[str] | None = None, url: str = "") -> None:
+        """`url` replaces that of the database, until the gate is restarted."""
         self.commands[name] = self.gate_command(name, options, server)
+        self.env["MANDOLINE_STORE"] = url or self.database.url
         self.start(name, *self.commands[name])
+        self.env["MANDOLINE_STORE"] = self.database.url
         self.until_serving(name)
 
     def start_gates(self, *names: str) -> None:
@@ -119,6 +122,13 @@ class Service(Cluster):
         return subprocess.run(
             command, cwd=self.folder, env=env, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False
         )
+
+    def saved_state(self, key: str) -> str:
+        if not self.database.is_packed(key):
+            return self.database.state(key)
+        shown = self.run("store", "show", JOB, key, "--raw")
+        assert shown.returncode == 0, shown
+        return shown.stdout
 
     def tasks(self) -> dict[str, Any]:
         return {task["name"]: task for task in self.mandoline("task", "list", JOB)}

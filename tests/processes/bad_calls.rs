@@ -97,7 +97,7 @@ async fn knows_no_other_job(admin: &mut Admin) {
     refused(admin.freeze_job(freeze).await, Code::NotFound, "");
     let moves = pb::ListMovesRequest { job: unknown(), newest: 0 };
     refused(admin.list_moves(moves).await, Code::NotFound, "");
-    let hot = pb::ListHotRequest { job: unknown(), most: 0 };
+    let hot = pb::ListHotRequest { job: unknown(), ..Default::default() };
     refused(admin.list_hot(hot).await, Code::NotFound, "");
     let assignment = pb::GetAssignmentRequest { job: unknown() };
     refused(admin.get_assignment(assignment).await, Code::NotFound, "");

@@ -201,8 +201,9 @@ fn message_for(call: &str, pause: u64, plan: &str) -> Vec<u8> {
         "Admin/MayRestart" => pb::MayRestartRequest { job: job(), task: task() }.encode_to_vec(),
         "Admin/FreezeJob" => pb::FreezeJobRequest { job: job(), unfreeze: false }.encode_to_vec(),
         "Admin/SetJobStore" => {
-            pb::SetJobStoreRequest { job: job(), store_id: String::new() }.encode_to_vec()
+            pb::SetJobStoreRequest { job: job(), ..Default::default() }.encode_to_vec()
         }
+        "Admin/WakeTasks" => pb::WakeTasksRequest { job: job() }.encode_to_vec(),
         "Admin/PinSlice" => pb::PinSliceRequest { job: job(), slice, task: task() }.encode_to_vec(),
         "Admin/UnpinSlice" => pb::UnpinSliceRequest { job: job(), slice }.encode_to_vec(),
         "Admin/BelieveLost" => pb::BelieveLostRequest { job: job() }.encode_to_vec(),
@@ -225,7 +226,7 @@ fn message_for(call: &str, pause: u64, plan: &str) -> Vec<u8> {
         }
         "Admin/ApplyPlan" => pb::ApplyPlanRequest { plan: plan.into() }.encode_to_vec(),
         "Admin/ListChanges" => pb::ListChangesRequest { newest: 0 }.encode_to_vec(),
-        "Admin/ListHot" => pb::ListHotRequest { job: job(), most: 0 }.encode_to_vec(),
+        "Admin/ListHot" => pb::ListHotRequest { job: job(), ..Default::default() }.encode_to_vec(),
         "Admin/Status" => pb::StatusRequest {}.encode_to_vec(),
         "Admin/AddMember" => pb::AddMemberRequest {
             node: 9,

@@ -133,14 +133,15 @@ async fn batches_work_without_the_functions_and_never_call_those_of_another_user
     let server = start_postgres();
     let url = url_of(server.port());
     let database = bound(&url).await;
-    server.run("DROP FUNCTION mandoline_save, mandoline_claim");
+    server.run("DROP FUNCTION mandoline_2_save, mandoline_2_lone_save, mandoline_2_claim");
     check_batches(&database).await;
 
     bound(&url).await;
     server.run(
-        "CREATE ROLE other; ALTER FUNCTION mandoline_save OWNER TO other;
-        CREATE OR REPLACE FUNCTION mandoline_save(text, bytea[], bytea[], bytea[])
-        RETURNS TABLE (is_saved boolean, settings text) LANGUAGE sql AS 'SELECT true, null'",
+        "CREATE ROLE other; DROP FUNCTION mandoline_2_save;
+        CREATE FUNCTION mandoline_2_save(text, bytea[], bytea[], bytea[], bytea[], bytea[])
+        RETURNS TABLE (is_saved boolean, is_unpatched boolean) LANGUAGE sql AS 'SELECT true, false';
+        ALTER FUNCTION mandoline_2_save OWNER TO other",
     );
     check_stamps(&bound(&url).await).await;
 }
@@ -151,8 +152,9 @@ async fn a_plan_from_an_empty_table_reads_only_the_rows_of_its_keys() {
     let server = start_postgres();
     bound(&url_of(server.port())).await;
     let calls = r"
-        SELECT FROM mandoline_claim('kv', '{1,2}', ARRAY[stamp, stamp], '{9,9}');
-        SELECT FROM mandoline_save('kv', '{1,2}', ARRAY[stamp, stamp], '{x,x}');"
+        SELECT FROM mandoline_2_claim('kv', '{1,2}', ARRAY[stamp, stamp], '{9,9}');
+        SELECT FROM mandoline_2_save('kv', '{1,2}', ARRAY[stamp, stamp], '{x,x}', '{}', '{}');
+        SELECT FROM mandoline_2_lone_save('kv', '1', stamp, 'x', NULL, NULL);"
         .replace("stamp", r"'\x0000000000000001'::bytea");
     let rows_read = server.run(&format!(
         "ANALYZE; {calls}

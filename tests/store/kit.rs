@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use mandoline::key_engine::{Row, Stamp, Store, StoreNews};
+use mandoline::key_engine::{DatabaseIdentity, Row, Stamp, Store, StoreNews};
 use mandoline::keyed::{Error, Keyed, Value};
 use mandoline::testing::TestService;
 use mandoline::{Generation, JobName, Slice};
 use mandoline_store::{Database, TakeOver};
-use mandoline_tests::paths::path_in;
+use mandoline_tests::paths::{path_in, repository_path};
 use mandoline_tests::ports::free_address;
 use mandoline_tests::postgres::{Postgres, USER};
 use mandoline_tests::wait::TEST_TIMEOUT;
@@ -51,6 +51,24 @@ impl Place {
             }
             Self::Server(server) => drop(server.run(sql)),
         }
+    }
+
+    /// Returns the number that a query selects.
+    pub(crate) fn number(&self, query: &str) -> u32 {
+        match self {
+            Self::File(dir) => {
+                let connection = rusqlite::Connection::open(dir.path().join("store")).unwrap();
+                connection.query_row(query, [], |row| row.get(0)).unwrap()
+            }
+            Self::Server(server) => server.run(query).parse().unwrap(),
+        }
+    }
+
+    /// Creates the stored tables of this format, with their rows.
+    pub(crate) fn load_golden(&self, format: u32) {
+        let kind = if matches!(self, Self::File(_)) { "sqlite" } else { "postgres" };
+        let dump = repository_path(&format!("crates/store/golden/{format}/{kind}.sql"));
+        self.run(&std::fs::read_to_string(dump).unwrap());
     }
 }
 
@@ -200,6 +218,18 @@ impl Store for Link {
 
     fn is_local(&self) -> bool {
         self.database.is_local()
+    }
+
+    fn expect_database(&self, recorded: DatabaseIdentity) {
+        self.database.expect_database(recorded);
+    }
+
+    fn unrecorded_database(&self) -> Option<DatabaseIdentity> {
+        self.database.unrecorded_database()
+    }
+
+    async fn probe(&self, job: &JobName) -> Result<(), String> {
+        self.database()?.probe(job).await
     }
 
     async fn claim(&self, job: &JobName, key: &str, stamp: Stamp) -> Result<Option<Row>, String> {

@@ -5,9 +5,12 @@
 mod kit;
 mod statements;
 mod batches;
+mod packing;
+mod formats;
 mod maps;
 mod stored_values;
 mod responses;
 mod postgres;
 mod connections;
+mod identity;
 mod urls;

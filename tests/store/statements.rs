@@ -4,12 +4,12 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mandoline::SliceKey;
 use mandoline::key_engine::{Row, STORED_KEY_MAX_BYTES, Stamp, Store as _};
 use mandoline_store::{BindOutcome, Database, Error, TakeOver};
-use mandoline_tests::paths::repository_path;
 use tokio::time::timeout;
 
-use crate::kit::{INCARNATION, Place, bound, job, stamp, with_both_databases};
+use crate::kit::{Place, bound, job, stamp, with_both_databases};
 
 with_both_databases!(
     a_row_refuses_lower_stamps,
@@ -18,7 +18,7 @@ with_both_databases!(
     only_old_empty_rows_are_deleted,
     a_deletion_needs_a_request_and_a_high_stamp,
     missing_or_newer_tables_are_refused,
-    tables_of_format_1_are_read,
+    a_key_is_found_by_its_hash,
 );
 
 pub(crate) fn row(version: Stamp, state: &str) -> Row {
@@ -152,24 +152,28 @@ async fn missing_or_newer_tables_are_refused(place: &Place) {
     let (one, other) = tokio::join!(Database::create(&url), Database::create(&url));
     assert_eq!(one.unwrap().id(), other.unwrap().id());
 
-    place.run("UPDATE mandoline_store SET format = 2");
-    assert_eq!(Database::open(&url).await.unwrap_err(), Error::NewerFormat(2));
-    assert_eq!(Database::create(&url).await.unwrap_err(), Error::NewerFormat(2));
+    place.run("UPDATE mandoline_store SET format = 3");
+    assert_eq!(Database::open(&url).await.unwrap_err(), Error::NewerFormat(3));
+    assert_eq!(Database::create(&url).await.unwrap_err(), Error::NewerFormat(3));
 }
 
-async fn tables_of_format_1_are_read(place: &Place) {
-    let kind = if matches!(place, Place::File(_)) { "sqlite" } else { "postgres" };
-    let dump = repository_path(&format!("crates/store/golden/1/{kind}.sql"));
-    place.run(&std::fs::read_to_string(dump).unwrap());
-
-    let database = Database::open(&place.url()).await.unwrap();
-    assert_eq!(database.bind(&job(), INCARNATION, TakeOver::No).await, Ok(BindOutcome::Unchanged));
-    assert_eq!(database.claim(&job(), "ann", stamp(2, 2)).await, Ok(None));
-    assert_eq!(
-        database.claim(&job(), "ann", stamp(3, 1)).await,
-        Ok(Some(row(stamp(1, 7), "cart")))
-    );
-    check_stamps(&database).await;
+async fn a_key_is_found_by_its_hash(place: &Place) {
+    let database = bound(&place.url()).await;
+    // More than one statement lists.
+    place.run(match place {
+        Place::File(_) => {
+            "WITH numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 25000)
+            INSERT INTO mandoline_state (job, key, stamp) SELECT 'kv', CAST(n AS BLOB), x'' FROM numbers"
+        }
+        Place::Server(_) => {
+            "INSERT INTO mandoline_state (job, key, stamp)
+            SELECT 'kv', n::text::bytea, '' FROM generate_series(1, 25000) AS n"
+        }
+    });
+    for (key, has_row) in [("1", true), ("9999", true), ("none", false)] {
+        let found = database.key_with_hash(&job(), SliceKey::of(key.as_bytes())).await;
+        assert_eq!(found, Ok(has_row.then(|| key.to_owned())));
+    }
 }
 
 #[tokio::test]

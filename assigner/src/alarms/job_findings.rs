@@ -11,9 +11,11 @@ use mandoline_core::model::name::{JobName, TaskName};
 use mandoline_core::model::node_id::NodeId;
 use mandoline_core::model::origin::WallTime;
 use mandoline_core::model::region::REGION;
+use mandoline_core::model::store_report::{HeavyKeys, RankedKey, StoreReport};
 use mandoline_core::model::task::{SessionId, TaskPhase};
-use mandoline_core::model::work_report::{PendingWork, ServerFaults, StoreReport};
+use mandoline_core::model::work_report::{PendingWork, ServerFaults};
 use mandoline_core::owner::key_capacity::KeyUsage;
+use mandoline_core::owner::store::STATE_MAX_BYTES;
 use mandoline_distributor::hub::watcher_list::LaggingWatcher;
 
 use crate::alarms::{AlarmKind, AlarmSubject, Finding};
@@ -92,10 +94,20 @@ pub(super) fn job_findings(
     for quarantine in &job.quarantines {
         let slice = quarantine.slice;
         let keeper = &quarantine.task;
-        let what = format!("keys in {slice} crash tasks, and are quarantined on {keeper}");
-        let advice = format!(
-            "find the request that crashes it, then run: mandoline assignment release {name} {slice}"
-        );
+        let release = format!("then run: mandoline assignment release {name} {slice}");
+        let key = slice.first();
+        let (what, advice) = match slice.width() == 1 && job.store.id().is_some() {
+            true => (
+                format!("the key @{key} crashes tasks, and is quarantined on {keeper}"),
+                format!(
+                    "its saved state may be the cause, so keep a copy by `mandoline store show {name} @{key} --raw`. Fix the server, or give the state up by `mandoline store delete {name} @{key}`, and {release}"
+                ),
+            ),
+            false => (
+                format!("keys in {slice} crash tasks, and are quarantined on {keeper}"),
+                format!("find the request that crashes it, {release}"),
+            ),
+        };
         add(AlarmKind::KeysQuarantined, slice.to_string(), what, advice);
     }
 
@@ -216,6 +228,27 @@ pub(super) fn store_findings(job: &Job, stores: &BTreeMap<SessionId, StoreReport
         })
     };
     stores.iter().filter_map(finding).collect()
+}
+
+/// Returns a finding for each state that has half of the greatest size.
+pub(super) fn large_states(job: &Job, keys: &BTreeMap<SessionId, HeavyKeys>) -> Vec<Finding> {
+    let name = &job.spec.name;
+    let finding = |RankedKey { key, figure, .. }: &RankedKey| Finding {
+        kind: AlarmKind::StateNearLimit,
+        about: AlarmSubject::Job(name.clone()),
+        detail: key.to_string(),
+        what: format!(
+            "the state of the key @{key} has {:.1} MiB, and its writes fail beyond {} MiB",
+            *figure as f64 / f64::from(1 << 20),
+            STATE_MAX_BYTES >> 20
+        ),
+        advice: format!(
+            "make that state smaller, or split it among several keys. `mandoline hot {name} --by size` lists the largest states"
+        ),
+    };
+    let current = keys.iter().filter(|(session, _)| job.assignment.tasks.contains_key(session));
+    let largest = current.flat_map(|(_, keys)| &keys.largest);
+    largest.filter(|it| it.figure >= STATE_MAX_BYTES as u64 / 2).map(finding).collect()
 }
 
 /// Returns a finding for each task that is nearly full.

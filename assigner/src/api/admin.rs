@@ -194,6 +194,8 @@ admin_calls! {
         // Rollouts ask for each task, and drain it before it stops.
         MayRestart: may_restart(MayRestartRequest) -> MayRestartReply = tasks::may_restart,
         DrainTask: drain_task(DrainTaskRequest) -> DrainTaskReply = tasks::drain,
+        // It changes nothing: a deletion needs the database's password.
+        WakeTasks: wake_tasks(WakeTasksRequest) -> WakeTasksReply = jobs::wake_tasks,
         // Applications purge what they have changed.
         Purge: purge(PurgeRequest) -> PurgeReply = documents::purge,
     }

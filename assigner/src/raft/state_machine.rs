@@ -232,6 +232,7 @@ fn job_of(command: &Command) -> Option<&JobName> {
         | Command::HandOff { job, .. }
         | Command::StoreLoads { job, .. }
         | Command::SetStore { job, .. }
+        | Command::RecordDatabase { job, .. }
         | Command::Freeze { job }
         | Command::Unfreeze { job }
         | Command::Pin { job, .. }

@@ -12,8 +12,8 @@ use mandoline_agent::state_policy::StoreUse;
 use mandoline_cli_support::output::print_text;
 use mandoline_cli_support::text_table::TextTable;
 use mandoline_config_values::yaml_file;
+use mandoline_core::model::text::counted;
 use mandoline_core::model::user_error::UserError;
-use mandoline_core::model::work_report::counted;
 
 use crate::authority::{Authority, DAY_SECONDS};
 use crate::bundle::{Bundle, below};

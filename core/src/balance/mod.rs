@@ -5,6 +5,7 @@ pub mod unit_mismatch;
 pub mod hot_keys;
 pub mod forecast;
 pub mod quarantine;
+pub(crate) mod fatal_rows;
 pub mod plan;
 pub mod planner;
 pub mod sizes;

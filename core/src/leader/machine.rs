@@ -136,6 +136,13 @@ impl Leader {
                     leader.on_health_report(now, job, session, report, out);
                 }
             }
+            LeaderEvent::StoreReported { job, session, status } => {
+                if let (Some(leader), Ok(job)) = (self.jobs.get_mut(&job), state.job(&job))
+                    && job.assignment.tasks.contains_key(&session)
+                {
+                    leader.on_store_status(now, job, session, status, out);
+                }
+            }
             LeaderEvent::Crashed { job, session } => {
                 if let (Some(leader), Ok(job)) = (self.jobs.get_mut(&job), state.job(&job)) {
                     leader.on_crash(now, job, session, &mut self.leases, out);

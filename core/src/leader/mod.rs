@@ -6,6 +6,7 @@ pub mod brake;
 pub mod caller_reports;
 pub mod liveness;
 pub mod health;
+mod store_outages;
 pub mod restart;
 pub mod performance;
 pub mod hints;

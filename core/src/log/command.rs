@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::balance::plan::Plan;
 use crate::balance::quarantine::Crash;
 use crate::log::feature::Feature;
+use crate::model::database_identity::DatabaseIdentity;
 use crate::model::generation::Generation;
 use crate::model::hand_off::{HandOffId, HandOffStep};
 use crate::model::load::Load;
@@ -202,6 +203,15 @@ pub enum Command {
         job: JobName,
         /// The store's id. `None` removes the store.
         id: Option<String>,
+        /// The database that has the store. With `None`, the next task reports it.
+        database: Option<DatabaseIdentity>,
+    },
+    /// Records the database that a task uses, if it is the job's first or follows the recorded one.
+    RecordDatabase {
+        /// The job.
+        job: JobName,
+        /// The database.
+        database: DatabaseIdentity,
     },
     /// Keeps a job's slices where they are, except in emergencies.
     Freeze {
@@ -331,8 +341,9 @@ impl fmt::Display for Command {
             Self::StoreLoads { job, loads, .. } => {
                 write!(f, "store {} loads of {job}", loads.len())
             }
-            Self::SetStore { job, id: Some(id) } => write!(f, "set the store of {job} to {id}"),
-            Self::SetStore { job, id: None } => write!(f, "remove the store of {job}"),
+            Self::SetStore { job, id: Some(id), .. } => write!(f, "set the store of {job} to {id}"),
+            Self::SetStore { job, id: None, .. } => write!(f, "remove the store of {job}"),
+            Self::RecordDatabase { job, .. } => write!(f, "record the database of {job}"),
             Self::Freeze { job } => write!(f, "freeze {job}"),
             Self::Unfreeze { job } => write!(f, "unfreeze {job}"),
             Self::Pin { job, slice, task } => write!(f, "pin {slice} of {job} to {task}"),

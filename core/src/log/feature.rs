@@ -59,7 +59,7 @@ pub enum Feature {
     ResumeWithin = 14,
     /// The command that keeps the last report of an ended session.
     LastReports = 15,
-    /// The store of a job, and the command that sets it.
+    /// The store of a job with its database, and the commands that set them.
     JobStore = 16,
 }
 

@@ -235,7 +235,8 @@ impl ClusterState {
             Command::StoreLoads { job, base, loads } => {
                 self.job_mut(&job)?.store_loads(base, &loads)
             }
-            Command::SetStore { job, id } => self.set_store(&job, id),
+            Command::SetStore { job, id, database } => self.set_store(&job, id, database),
+            Command::RecordDatabase { job, database } => self.record_database(&job, database),
             Command::Freeze { job } => self.set_frozen(&job, true),
             Command::Unfreeze { job } => self.set_frozen(&job, false),
             Command::Pin { job, slice, task } => self.job_mut(&job)?.pin(slice, task),

@@ -30,6 +30,8 @@ pub mod assignment;
 pub mod consent;
 pub mod reload;
 pub mod sticky;
+pub mod database_identity;
+pub mod store_report;
 pub mod work_report;
 pub mod sockets;
 pub mod answers;

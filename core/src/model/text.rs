@@ -8,6 +8,11 @@ pub fn parse_digits<T: FromStr>(text: &str) -> Option<T> {
     if text.bytes().all(|b| b.is_ascii_digit()) { text.parse().ok() } else { None }
 }
 
+/// Returns a count with its noun, such as `3 keys`.
+pub fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
 /// Errors show this many characters of a text, unless a good text may be longer.
 pub(crate) const SHOWN_MAX: usize = 80;
 

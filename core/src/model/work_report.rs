@@ -1,14 +1,16 @@
 //! What a task tells the leader about its work: what its moves wait for, and what it has lost.
 //!
-//! The leader moves no key by these reports. It shows them to operators, raises alarms, and refuses
-//! a restart that would lose keys.
+//! The leader moves keys only by the status of the store. It shows the rest to operators, raises
+//! alarms, and refuses a restart that would lose keys.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::model::key_hash::{KeyText, SliceKey};
 use crate::model::name::TaskName;
+use crate::model::store_report::{HeavyKeys, StoreReport, StoreStatus};
 use crate::model::task::SessionId;
+use crate::model::text::counted;
 
 /// The most waiting keys that a report names. They fit a line.
 pub const NAMED_KEYS_MAX: usize = 3;
@@ -187,17 +189,6 @@ pub struct MovedKeys {
     pub empty: u64,
 }
 
-/// What a task reports if it has a store.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StoreReport {
-    /// The time of its recent saves. 0 before the first.
-    pub latency_micros: u64,
-    /// The keys that have come from tasks without a store, and have yet to be saved.
-    pub unsaved_keys: u64,
-    /// What has lately gone wrong, with the cause.
-    pub problem: Option<String>,
-}
-
 /// A task's report of its work.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WorkReport {
@@ -215,31 +206,10 @@ pub struct WorkReport {
     pub carry: Option<CarryReport>,
     /// The health of its store, if it has one.
     pub store: Option<StoreReport>,
-}
-
-impl StoreReport {
-    /// Returns the time of the task's recent saves, if it has made any.
-    pub fn latency(&self) -> Option<Duration> {
-        (self.latency_micros > 0).then(|| Duration::from_micros(self.latency_micros))
-    }
-
-    /// Describes the store in a few words, such as `ok, saves take 1.2ms`.
-    pub fn summary(&self) -> String {
-        let health = match (&self.problem, self.unsaved_keys) {
-            (Some(_), _) => "failing".to_owned(),
-            (None, 0) => "ok".to_owned(),
-            (None, keys) => format!("{} not saved yet", counted(keys, "key")),
-        };
-        match self.latency() {
-            Some(time) => format!("{health}, saves take {:.1}ms", time.as_secs_f64() * 1_000.0),
-            None => health,
-        }
-    }
-
-    /// Describes the store with its problem.
-    pub fn describe(&self) -> String {
-        self.problem.as_ref().map_or_else(|| self.summary(), |why| format!("failing: {why}"))
-    }
+    /// What the leader has to know of that store.
+    pub store_status: Option<StoreStatus>,
+    /// The keys that cost that store most.
+    pub heavy_keys: Option<HeavyKeys>,
 }
 
 impl MovedKeys {
@@ -364,9 +334,4 @@ pub fn describe_slice_losses(slices: u64, keys: u64, answers: u64) -> String {
         (0, 0, _) => cut,
         _ => format!("{lost} and {cut}"),
     }
-}
-
-/// Returns a count with its noun, such as `3 keys`.
-pub fn counted(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use crate::model::name::TaskName;
 use crate::model::task::{Task, TaskPhase};
-use crate::model::work_report::{CarryReport, counted};
+use crate::model::text::counted;
+use crate::model::work_report::CarryReport;
 use crate::owner::finishing::CLOSED_SLICES_MAX;
 
 /// The share of its limit from which a task is nearly full. If one of three such tasks stops, the

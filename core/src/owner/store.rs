@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::model::database_identity::DatabaseIdentity;
 use crate::model::name::JobName;
 use crate::owner::stamp::Stamp;
 
@@ -14,6 +15,10 @@ pub const URL_VARIABLE: &str = "MANDOLINE_STORE";
 pub const MEMORY_ONLY: &str = "memory";
 /// The most bytes of a key in a store. PostgreSQL's index takes no entry above 2,704 bytes.
 pub const STORED_KEY_MAX_BYTES: usize = 1_024;
+/// The most bytes of one key's serialised state.
+pub const STATE_MAX_BYTES: usize = 16 << 20;
+/// The newest format of a store's tables that this version can use.
+pub const NEWEST_FORMAT: u32 = 2;
 /// Larger states have queues of their own, so that they delay no other key. A state of this size
 /// needs 20 ms on a link of 100 Mbit/s.
 pub const SMALL_STATE_MAX_BYTES: usize = 256 << 10;
@@ -31,6 +36,16 @@ pub trait Store: Send + Sync + 'static {
 
     /// Returns true if tasks on other hosts cannot share the database.
     fn is_local(&self) -> bool;
+
+    /// Makes all later calls fail unless they reach the database that the job has recorded, or a
+    /// replica that has taken its place.
+    fn expect_database(&self, recorded: DatabaseIdentity);
+
+    /// Returns the database that the calls have reached, if the job has yet to record it.
+    fn unrecorded_database(&self) -> Option<DatabaseIdentity>;
+
+    /// Commits a statement that changes nothing, which shows that this task can save.
+    async fn probe(&self, job: &JobName) -> Result<(), String>;
 
     /// Raises the stamp of a key's row, which it creates if need be, and returns the row. Returns
     /// `None` if the row has a higher stamp. Fails unless the job is bound to the stamp's cluster.

@@ -4,10 +4,11 @@
 //! |---|---|---|
 //! | `mandoline_store` | the database | `format`, and a random `id` |
 //! | `mandoline_jobs` | each job | `job`, and the `incarnation` of the cluster that it is bound to |
-//! | `mandoline_state` | each key | `job`, `key`, `stamp`, `version`, `state`, `used_at` |
+//! | `mandoline_state` | each key | `job`, `key`, `stamp`, `version`, `state`, `base`, `patch`, `used_at` |
 //!
 //! `stamp` is that of the last claim or save, and `version` that of the last save. A claim leaves
 //! `version` alone, so an owner can tell whether the row is older or newer than its own copy.
+//! `row_layout` in `core` explains the next three columns.
 //!
 //! `mandoline store delete` uses a fourth table, `mandoline_deletions`, with the `job` and `key` of
 //! each request, and the time at which it `expires`. It has no state, and the command creates it if
@@ -16,14 +17,16 @@
 
 use std::time::Duration;
 
+use mandoline_core::model::database_identity::DatabaseIdentity;
+use mandoline_core::owner::row_layout::SaveVerdict;
 use mandoline_core::owner::stamp::Stamp;
-use mandoline_core::owner::store::Row;
 
 use crate::error::Error;
-use crate::row_statement::{BatchResult, Check, Claim, RowRequest, Save};
+use crate::format::Format;
+use crate::row_statement::{BatchResult, Check, Claim, PackedRow, RowRequest, Save};
 
-/// The format of the tables. A change of them needs a new number, and a migration.
-pub(crate) const FORMAT: i32 = 1;
+/// The most keys that one statement lists: 10 MB if all of them are as long as they may be.
+pub(crate) const LISTED_KEYS_MAX: u32 = 10_000;
 /// The most rows that one statement deletes, so that it ends long before its timeout.
 pub(crate) const DELETE_ROWS_MAX: u32 = 10_000;
 /// A sample comes from this many rows, so its cost does not grow with the table.
@@ -37,6 +40,16 @@ pub const DELETION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The incarnation of a cluster, as the first eight bytes of each of its stamps.
 pub(crate) type Incarnation = [u8; 8];
 
+/// The result of a poll.
+pub(crate) struct Poll {
+    /// See `StoreNews::epoch`.
+    pub(crate) epoch: i64,
+    /// The number of the tables' format.
+    pub(crate) format: i32,
+    /// The keys of the valid requests for a deletion.
+    pub(crate) deletions: Vec<Vec<u8>>,
+}
+
 /// One kind of database. A method that returns has committed its statement durably.
 #[async_trait::async_trait]
 pub(crate) trait Backend: Send + Sync + 'static {
@@ -44,12 +57,30 @@ pub(crate) trait Backend: Send + Sync + 'static {
     fn is_local(&self) -> bool;
 
     /// Returns the format and the id, or `None` if the tables are missing.
-    async fn identity(&self) -> Result<Option<(i32, String)>, Error>;
+    async fn format_and_id(&self) -> Result<Option<(i32, String)>, Error>;
+
+    /// Returns the database that the statements have reached, if its kind can tell it from a copy.
+    fn identity(&self) -> Option<DatabaseIdentity>;
+
+    /// See `Store::expect_database`.
+    fn expect_database(&self, recorded: DatabaseIdentity);
+
+    /// See `Store::unrecorded_database`.
+    fn unrecorded_database(&self) -> Option<DatabaseIdentity>;
 
     /// Creates the tables, unless another caller has done so meanwhile.
     async fn create_tables(&self) -> Result<(), Error>;
 
-    /// Returns the incarnation that a job is bound to.
+    /// Brings tables of format 1 to format 2, in one transaction that rewrites no state.
+    async fn upgrade(&self) -> Result<(), Error>;
+
+    /// Changes the id, if no job is bound. Returns whether none was.
+    async fn set_id(&self, id: &str) -> Result<bool, Error>;
+
+    /// Returns the names of all bound jobs.
+    async fn jobs(&self) -> Result<Vec<String>, Error>;
+
+    /// Returns a job's binding, which begins with the incarnation of its cluster.
     async fn binding(&self, job: &str) -> Result<Option<Vec<u8>>, Error>;
 
     /// Binds a job, if it is still bound as `before`. Returns whether it was.
@@ -68,29 +99,37 @@ pub(crate) trait Backend: Send + Sync + 'static {
     /// Returns the highest stamp of a job's rows.
     async fn highest_stamp(&self, job: &str) -> Result<Option<Stamp>, Error>;
 
-    /// Gets ready for batches, once the tables are known to have this version's format.
-    async fn prepare(&self) -> Result<(), Error>;
+    /// Gets ready for statements in this format.
+    async fn prepare(&self, format: Format) -> Result<(), Error>;
 
-    /// A key gets `None` if its row has a higher stamp, or if the job is not bound to its stamp.
-    async fn claim(&self, job: &str, batch: &[RowRequest<Claim>]) -> BatchResult<Option<Row>>;
+    /// A key gets `None` if its row has a higher stamp, if the job is not bound to its stamp, or if
+    /// the tables have changed their format.
+    async fn claim(&self, job: &str, batch: &[RowRequest<Claim>])
+    -> BatchResult<Option<PackedRow>>;
 
-    /// A key gets false if its row is missing or has a higher stamp.
-    async fn save(&self, job: &str, batch: &[RowRequest<Save>]) -> BatchResult<bool>;
+    /// A save is also refused if the tables have changed their format.
+    async fn save(&self, job: &str, batch: &[RowRequest<Save>]) -> BatchResult<SaveVerdict>;
 
     /// A key without a row gets [`Stamp::ZERO`].
     async fn check(&self, job: &str, batch: &[RowRequest<Check>]) -> BatchResult<Stamp>;
 
-    /// Returns the epoch, and the keys of the valid requests for a deletion.
-    async fn poll(&self, job: &str) -> Result<(i64, Vec<Vec<u8>>), Error>;
+    /// Asks what has happened to the database, and what operators want.
+    async fn poll(&self, job: &str) -> Result<Poll, Error>;
+
+    /// Commits a change of the job's binding that leaves it as it is.
+    async fn probe(&self, job: &str) -> Result<(), Error>;
 
     /// Deletes up to [`DELETE_ROWS_MAX`] empty rows that are a day old, and returns their number.
     async fn delete_empty_rows(&self, job: &str) -> Result<u64, Error>;
 
-    /// Returns a key's state, if it has a row.
-    async fn state(&self, job: &str, key: &[u8]) -> Result<Option<Vec<u8>>, Error>;
+    /// Returns a key's row, if it has one.
+    async fn read_row(&self, job: &str, key: &[u8]) -> Result<Option<PackedRow>, Error>;
 
-    /// Returns the states of some rows, chosen by chance among the first [`SAMPLE_AMONG`].
-    async fn sample(&self, job: &str, count: u32) -> Result<Vec<Vec<u8>>, Error>;
+    /// Returns up to [`LISTED_KEYS_MAX`] keys in their order, beginning at `first`.
+    async fn keys_from(&self, job: &str, first: &[u8]) -> Result<Vec<Vec<u8>>, Error>;
+
+    /// Returns some rows with state, chosen by chance among the first [`SAMPLE_AMONG`].
+    async fn sample(&self, job: &str, count: u32) -> Result<Vec<PackedRow>, Error>;
 
     /// Returns the statements that would close the tables to all but their owner and this user.
     async fn revocations(&self) -> Result<Vec<String>, Error>;
@@ -107,14 +146,4 @@ pub(crate) trait Backend: Send + Sync + 'static {
     /// Empties a row and removes its request, if that is valid, if the job is bound to the stamp,
     /// and if the row has no higher one.
     async fn delete(&self, job: &str, key: &[u8], stamp: Stamp) -> Result<(), Error>;
-}
-
-/// Reads the column `stamp` or `version`.
-pub(crate) fn read_stamp(bytes: &[u8]) -> Result<Stamp, Error> {
-    Stamp::from_be_bytes(bytes).ok_or_else(|| {
-        let length = bytes.len();
-        Error::Database(format!(
-            "a row of mandoline_state has a stamp of {length} bytes, not 24: restore the row from a backup"
-        ))
-    })
 }

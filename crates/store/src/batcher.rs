@@ -17,15 +17,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mandoline_core::model::name::JobName;
+use mandoline_core::owner::row_layout::SaveVerdict;
 use mandoline_core::owner::stamp::Stamp;
-use mandoline_core::owner::store::{Row, SMALL_STATE_MAX_BYTES};
+use mandoline_core::owner::store::SMALL_STATE_MAX_BYTES;
 use mandoline_plumbing::lock::lock;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep};
 
 use crate::backend::Backend;
 use crate::error::Error;
-use crate::row_statement::{BatchError, BatchResult, Check, Claim, RowOutcome, RowRequest, Save};
+use crate::row_statement::{
+    BatchError, BatchResult, Check, Claim, PackedRow, RowOutcome, RowRequest, Save,
+};
 
 /// A larger batch is hardly cheaper for each key, and makes the next one wait longer.
 const BATCH_KEYS_MAX: usize = 256;
@@ -249,21 +252,25 @@ impl<S: Statement> Drop for BatchSender<S> {
 }
 
 impl Statement for Claim {
-    type Output = Option<Row>;
+    type Output = Option<PackedRow>;
 
     async fn send(
         db: &dyn Backend,
         job: &str,
         batch: &[RowRequest<Self>],
-    ) -> BatchResult<Option<Row>> {
+    ) -> BatchResult<Option<PackedRow>> {
         db.claim(job, batch).await
     }
 }
 
 impl Statement for Save {
-    type Output = bool;
+    type Output = SaveVerdict;
 
-    async fn send(db: &dyn Backend, job: &str, batch: &[RowRequest<Self>]) -> BatchResult<bool> {
+    async fn send(
+        db: &dyn Backend,
+        job: &str,
+        batch: &[RowRequest<Self>],
+    ) -> BatchResult<SaveVerdict> {
         db.save(job, batch).await
     }
 }

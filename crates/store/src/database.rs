@@ -5,29 +5,36 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mandoline_core::model::database_identity::DatabaseIdentity;
+use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::name::JobName;
+use mandoline_core::owner::row_layout::{RowContent, SaveVerdict};
 use mandoline_core::owner::stamp::Stamp;
 use mandoline_core::owner::store::{Row, Store, StoreNews, URL_VARIABLE};
 use tokio::sync::Semaphore;
 
-use crate::backend::{Backend, DELETE_ROWS_MAX, FORMAT};
+use crate::backend::{Backend, DELETE_ROWS_MAX, Poll, SAMPLE_STATE_MAX_BYTES};
 use crate::batcher::Batcher;
 use crate::error::Error;
-use crate::row_statement::{Check, Claim, RowRequest, Save};
+use crate::format::{Format, KnownFormat};
+use crate::packing::Packer;
+use crate::row_statement::{Check, Claim, PackedRow, RowRequest, Save};
 
 /// A database that is set up as a store. Clones share its connections.
 #[derive(Clone)]
 pub struct Database {
     backend: Arc<dyn Backend>,
     id: Arc<str>,
-    batchers: Arc<Batchers>,
+    rows: Arc<RowAccess>,
 }
 
 /// Claims and saves never share a transaction, so a flood of new keys delays no save.
-struct Batchers {
+struct RowAccess {
     claims: Batcher<Claim>,
     saves: Batcher<Save>,
     checks: Batcher<Check>,
+    packer: Packer,
+    format: KnownFormat,
 }
 
 /// Whether [`Database::bind`] may take the rows of another cluster.
@@ -71,16 +78,65 @@ impl Database {
     /// Fails if the database cannot be reached, is read-only, or is not set up as a store. After
     /// this call, a broken connection is replaced without help.
     pub async fn open(url: &str) -> Result<Self, Error> {
-        Self::identify(connect(url, false).await?).await
+        Self::open_recorded(url, None).await
     }
 
-    /// Does the same, but first creates the tables or the file if they are missing.
+    /// Does the same for the database that a job has recorded, if it has one. Of several hosts, it
+    /// uses one with that database.
+    pub async fn open_recorded(
+        url: &str,
+        recorded: Option<DatabaseIdentity>,
+    ) -> Result<Self, Error> {
+        Self::identify(connect(url, false, recorded).await?).await
+    }
+
+    /// Like [`Self::open`], but first creates the tables or the file if they are missing.
     pub async fn create(url: &str) -> Result<Self, Error> {
-        let backend = connect(url, true).await?;
-        if backend.identity().await?.is_none() {
+        Self::create_recorded(url, None).await
+    }
+
+    /// Like [`Self::open_recorded`], but first creates the tables or the file if they are missing.
+    pub async fn create_recorded(
+        url: &str,
+        recorded: Option<DatabaseIdentity>,
+    ) -> Result<Self, Error> {
+        let backend = connect(url, true, recorded).await?;
+        if backend.format_and_id().await?.is_none() {
             backend.create_tables().await?;
         }
         Self::identify(backend).await
+    }
+
+    /// Returns what tells this database from its copies. An SQLite file has no such thing.
+    pub fn identity(&self) -> Option<DatabaseIdentity> {
+        self.backend.identity()
+    }
+
+    /// Returns the format of the tables, as this process has last seen it.
+    pub fn format(&self) -> Format {
+        self.rows.format.current()
+    }
+
+    /// Brings the tables to the newest format, while tasks use them. Tasks of 0.1.1 can load no key
+    /// afterwards.
+    pub async fn upgrade(&self) -> Result<(), Error> {
+        self.backend.upgrade().await?;
+        self.follow_format().await
+    }
+
+    /// Gives new tables the id of the lost ones that they replace, so that running tasks can save
+    /// their keys there. Returns false if some job is bound to them already.
+    pub async fn replace_store(&mut self, id: &str) -> Result<bool, Error> {
+        let is_unused = self.backend.set_id(id).await?;
+        if is_unused {
+            self.id = id.into();
+        }
+        Ok(is_unused)
+    }
+
+    /// Returns the jobs that are bound to any cluster.
+    pub async fn jobs(&self) -> Result<Vec<JobName>, Error> {
+        Ok(self.backend.jobs().await?.iter().filter_map(|name| name.parse().ok()).collect())
     }
 
     /// Lets the cluster with this incarnation use a job's rows, and no other. The incarnation is
@@ -98,7 +154,7 @@ impl Database {
         // A round is repeated if another caller has changed the binding meanwhile.
         loop {
             let before = self.backend.binding(job.as_str()).await?;
-            if before.as_deref() == Some(&own) {
+            if before.as_ref().is_some_and(|it| it.starts_with(&own)) {
                 return Ok(BindOutcome::Unchanged);
             }
             let highest = self.backend.highest_stamp(job.as_str()).await?;
@@ -143,13 +199,41 @@ impl Database {
 
     /// Returns the saved state of a key, unless it has none.
     pub async fn state(&self, job: &JobName, key: &str) -> Result<Option<Vec<u8>>, Error> {
-        let state = self.backend.state(job.as_str(), key.as_bytes()).await?;
-        Ok(state.filter(|bytes| !bytes.is_empty()))
+        self.follow_format().await?;
+        let Some(row) = self.backend.read_row(job.as_str(), key.as_bytes()).await? else {
+            return Ok(None);
+        };
+        let Row { state, .. } = self.unpack(job, key, row).await?;
+        Ok((!state.is_empty()).then(|| state.into()))
     }
 
-    /// Returns the saved states of up to `count` keys, chosen by chance.
+    /// Returns a key with a row and this hash. It reads all keys of the job if there is none.
+    pub async fn key_with_hash(
+        &self,
+        job: &JobName,
+        hash: SliceKey,
+    ) -> Result<Option<String>, Error> {
+        let mut first = Vec::new();
+        loop {
+            let keys = self.backend.keys_from(job.as_str(), &first).await?;
+            if let Some(key) = keys.iter().find(|key| SliceKey::of(key) == hash) {
+                return Ok(String::from_utf8(key.clone()).ok());
+            }
+            let Some(last) = keys.last() else { return Ok(None) };
+            first = [last, &[0][..]].concat();
+        }
+    }
+
+    /// Returns the saved states of up to `count` keys, chosen by chance. It leaves out damaged
+    /// rows.
     pub async fn sample(&self, job: &JobName, count: u32) -> Result<Vec<Vec<u8>>, Error> {
-        self.backend.sample(job.as_str(), count).await
+        self.follow_format().await?;
+        let mut states = Vec::new();
+        for row in self.backend.sample(job.as_str(), count).await? {
+            let state = self.rows.packer.unpack(row).await.map(|row| Vec::from(row.state));
+            states.extend(state.filter(|it| it.len() <= SAMPLE_STATE_MAX_BYTES as usize));
+        }
+        Ok(states)
     }
 
     /// Returns a `REVOKE` for each other role of the database that can use the store's tables.
@@ -177,26 +261,44 @@ impl Database {
     /// Fails unless the job is bound to the cluster with this incarnation.
     pub async fn check_binding(&self, job: &JobName, incarnation: u64) -> Result<(), Error> {
         match self.backend.binding(job.as_str()).await? {
-            Some(bound) if bound == incarnation.to_be_bytes() => Ok(()),
+            Some(bound) if bound.starts_with(&incarnation.to_be_bytes()) => Ok(()),
             Some(_) => Err(Error::OtherCluster(job.clone())),
             None => Err(Error::Unbound(job.clone())),
         }
     }
 
     async fn identify(backend: Arc<dyn Backend>) -> Result<Self, Error> {
-        let id = match backend.identity().await? {
-            Some((FORMAT, id)) => id.into(),
-            Some((format, _)) => return Err(Error::NewerFormat(format)),
-            None => return Err(Error::NoTables),
-        };
-        backend.prepare().await?;
+        let (format, id) = backend.format_and_id().await?.ok_or(Error::NoTables)?;
         let second_turn = Arc::new(Semaphore::new(1));
-        let batchers = Arc::new(Batchers {
+        let rows = Arc::new(RowAccess {
             claims: Batcher::new(&backend, &second_turn),
             saves: Batcher::new(&backend, &second_turn),
             checks: Batcher::new(&backend, &second_turn),
+            packer: Packer::new(),
+            format: KnownFormat::default(),
         });
-        Ok(Self { backend, id, batchers })
+        let database = Self { backend, id: id.into(), rows };
+        database.use_format(format.try_into()?).await?;
+        Ok(database)
+    }
+
+    /// The format rises with an upgrade, and falls with a failover to a replica from before it.
+    async fn follow_format(&self) -> Result<(), Error> {
+        let (number, _) = self.backend.format_and_id().await?.ok_or(Error::NoTables)?;
+        self.note_format(number).await
+    }
+
+    async fn note_format(&self, number: i32) -> Result<(), Error> {
+        match number.try_into()? {
+            format if format == self.format() => Ok(()),
+            format => self.use_format(format).await,
+        }
+    }
+
+    async fn use_format(&self, format: Format) -> Result<(), Error> {
+        self.backend.prepare(format).await?;
+        self.rows.format.set(format);
+        Ok(())
     }
 
     async fn claim_row(
@@ -205,13 +307,41 @@ impl Database {
         key: &str,
         stamp: Stamp,
     ) -> Result<Option<Row>, Error> {
-        let claim = || self.batchers.claims.run(job, request(key, 0, Claim(stamp)));
-        if let Some(row) = claim().await? {
-            return Ok(Some(row));
+        let claim = || self.rows.claims.run(job, request(key, 0, Claim(stamp)));
+        let mut row = claim().await?;
+        if row.is_none() {
+            self.follow_format().await?;
+            self.check_binding(job, stamp.token.incarnation).await?;
+            // The binding or the format may be new, so only a second refusal is the row's.
+            row = claim().await?;
         }
-        self.check_binding(job, stamp.token.incarnation).await?;
-        // The job may have been bound just now, so only a second refusal is the row's.
-        claim().await
+        match row {
+            Some(row) => self.unpack(job, key, row).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    async fn save_row(&self, job: &JobName, key: &str, row: Row) -> Result<bool, Error> {
+        let RowAccess { saves, packer, .. } = &*self.rows;
+        let save = |content: RowContent<Bytes>| {
+            let (RowContent::Plain(bytes) | RowContent::Base(bytes) | RowContent::Patch(_, bytes)) =
+                &content;
+            saves.run(job, request(key, bytes.len(), Save { stamp: row.version, content }))
+        };
+        let content = match self.format() {
+            Format::One => RowContent::Plain(row.state.clone()),
+            Format::Two => packer.pack(job, key, &row).await,
+        };
+        let verdict = match save(content).await? {
+            SaveVerdict::LacksBase => save(packer.pack_whole(job, key, &row).await).await?,
+            verdict => verdict,
+        };
+        Ok(verdict == SaveVerdict::Saved)
+    }
+
+    async fn unpack(&self, job: &JobName, key: &str, row: PackedRow) -> Result<Row, Error> {
+        let damaged = || Error::DamagedRow(job.clone(), SliceKey::of(key.as_bytes()));
+        self.rows.packer.unpack(row).await.ok_or_else(damaged)
     }
 }
 
@@ -225,22 +355,35 @@ impl Store for Database {
         self.backend.is_local()
     }
 
+    fn expect_database(&self, recorded: DatabaseIdentity) {
+        self.backend.expect_database(recorded);
+    }
+
+    fn unrecorded_database(&self) -> Option<DatabaseIdentity> {
+        self.backend.unrecorded_database()
+    }
+
+    async fn probe(&self, job: &JobName) -> Result<(), String> {
+        as_text(self.backend.probe(job.as_str()).await)
+    }
+
     async fn claim(&self, job: &JobName, key: &str, stamp: Stamp) -> Result<Option<Row>, String> {
         as_text(self.claim_row(job, key, stamp).await)
     }
 
     async fn save(&self, job: &JobName, key: &str, row: Row) -> Result<bool, String> {
-        let save = request(key, row.state.len(), Save { stamp: row.version, state: row.state });
-        as_text(self.batchers.saves.run(job, save).await)
+        as_text(self.save_row(job, key, row).await)
     }
 
     async fn version(&self, job: &JobName, key: &str) -> Result<Stamp, String> {
-        as_text(self.batchers.checks.run(job, request(key, 0, Check)).await)
+        as_text(self.rows.checks.run(job, request(key, 0, Check)).await)
     }
 
     async fn poll(&self, job: &JobName) -> Result<StoreNews, String> {
-        let (epoch, keys) = as_text(self.backend.poll(job.as_str()).await)?;
-        let deletions = keys.into_iter().filter_map(|key| String::from_utf8(key).ok()).collect();
+        let Poll { epoch, format, deletions } = as_text(self.backend.poll(job.as_str()).await)?;
+        as_text(self.note_format(format).await)?;
+        let deletions =
+            deletions.into_iter().filter_map(|key| String::from_utf8(key).ok()).collect();
         Ok(StoreNews { epoch, deletions })
     }
 
@@ -261,8 +404,12 @@ impl fmt::Debug for Database {
 }
 
 #[cfg_attr(not(feature = "sqlite"), expect(unused_variables))]
-async fn connect(url: &str, may_create: bool) -> Result<Arc<dyn Backend>, Error> {
-    match url.split_once(':') {
+async fn connect(
+    url: &str,
+    may_create: bool,
+    recorded: Option<DatabaseIdentity>,
+) -> Result<Arc<dyn Backend>, Error> {
+    let backend: Result<Arc<dyn Backend>, _> = match url.split_once(':') {
         #[cfg(feature = "postgres")]
         Some(("postgres" | "postgresql", rest)) if rest.starts_with("//") => {
             Ok(Arc::new(crate::postgres::Postgres::new(url)?))
@@ -272,7 +419,8 @@ async fn connect(url: &str, may_create: bool) -> Result<Arc<dyn Backend>, Error>
         _ => Err(Error::Url(
             "give postgres://USER:PASSWORD@HOST/DATABASE or sqlite:PATH, each of which needs its feature of the crate mandoline-store".to_owned(),
         )),
-    }
+    };
+    backend.inspect(|backend| recorded.into_iter().for_each(|it| backend.expect_database(it)))
 }
 
 fn request<S>(key: &str, state_bytes: usize, statement: S) -> RowRequest<S> {

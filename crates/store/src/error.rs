@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use mandoline_core::model::database_identity::WrongDatabase;
+use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::name::JobName;
 
 /// The reason why a database cannot be used.
@@ -29,6 +31,16 @@ pub enum Error {
         "the store's tables have format {0}, which only newer versions of mandoline can use: update this binary"
     )]
     NewerFormat(i32),
+    /// The database is a copy of the job's, or its former primary.
+    #[error(
+        "the database {0}, so it may lack saves: check the URL. After a deliberate restore, move or upgrade, run `mandoline store bind JOB --take-over`"
+    )]
+    WrongDatabase(WrongDatabase),
+    /// The base or the patch of a key's row cannot be read.
+    #[error(
+        "the row of key {1} is damaged: restore it from a backup, or give its state up by `mandoline store delete {0} @{1}`"
+    )]
+    DamagedRow(JobName, SliceKey),
     /// No cluster may use the job's rows yet.
     #[error(
         "job {0} is not bound to this database: check the URL, or run `mandoline store bind {0}` once"

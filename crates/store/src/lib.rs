@@ -21,7 +21,9 @@
 //! The features `postgres` and `sqlite` are both on by default.
 
 mod error;
+mod format;
 mod row_statement;
+mod packing;
 mod backend;
 mod batcher;
 #[cfg(feature = "postgres")]
@@ -35,3 +37,4 @@ pub use mandoline_core::owner::store::URL_VARIABLE;
 pub use crate::backend::DELETION_TIMEOUT;
 pub use crate::database::{BindOutcome, Database, TakeOver, from_env, url_from_env};
 pub use crate::error::Error;
+pub use crate::format::Format;

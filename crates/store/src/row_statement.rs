@@ -1,6 +1,7 @@
 //! The statements about one key, of which a database takes many at a time.
 
 use bytes::Bytes;
+use mandoline_core::owner::row_layout::{RowColumns, RowContent};
 use mandoline_core::owner::stamp::Stamp;
 
 use crate::error::Error;
@@ -13,7 +14,7 @@ const UNKNOWN_STATE_MAX_BYTES: usize = 32 << 10;
 #[derive(Clone)]
 pub(crate) struct RowRequest<S> {
     pub(crate) key: Bytes,
-    /// The size of the state that is sent or expected. Zero if it is unknown.
+    /// The size of the state that is sent or expected, as the row has it. Zero if it is unknown.
     pub(crate) state_bytes: usize,
     pub(crate) statement: S,
 }
@@ -26,12 +27,18 @@ pub(crate) struct Claim(pub(crate) Stamp);
 #[derive(Clone)]
 pub(crate) struct Save {
     pub(crate) stamp: Stamp,
-    pub(crate) state: Bytes,
+    pub(crate) content: RowContent<Bytes>,
 }
 
 /// Reads a row's version.
 #[derive(Clone)]
 pub(crate) struct Check;
+
+/// A row as the database has it.
+pub(crate) struct PackedRow {
+    pub(crate) version: Stamp,
+    pub(crate) columns: RowColumns<Bytes>,
+}
 
 /// What a batch has done for one key.
 pub(crate) enum RowOutcome<T> {
@@ -55,9 +62,40 @@ pub(crate) enum BatchError {
 /// An outcome for each request of a batch, in their order.
 pub(crate) type BatchResult<T> = Result<Vec<RowOutcome<T>>, BatchError>;
 
+impl From<BatchError> for Error {
+    fn from((BatchError::Row(error) | BatchError::Database(error)): BatchError) -> Self {
+        error
+    }
+}
+
+impl PackedRow {
+    /// Takes the columns `version`, `state`, `base` and `patch`. A base's name of a wrong length
+    /// becomes one that no save has, so the row is found damaged.
+    pub(crate) fn new(
+        version: &[u8],
+        state: Vec<u8>,
+        base: Option<&[u8]>,
+        patch: Option<Vec<u8>>,
+    ) -> Result<Self, Error> {
+        let base = base.map(|it| Stamp::from_be_bytes(it).unwrap_or(Stamp::ZERO));
+        let columns = RowColumns { state: state.into(), base, patch: patch.map(Bytes::from) };
+        Ok(Self { version: read_stamp(version)?, columns })
+    }
+}
+
 impl RowRequest<Claim> {
     /// Returns the size of the largest state that this claim may return.
     pub(crate) fn room_bytes(&self) -> usize {
         self.state_bytes.max(UNKNOWN_STATE_MAX_BYTES)
     }
+}
+
+/// Reads the column `stamp` or `version`.
+pub(crate) fn read_stamp(bytes: &[u8]) -> Result<Stamp, Error> {
+    Stamp::from_be_bytes(bytes).ok_or_else(|| {
+        let length = bytes.len();
+        Error::Database(format!(
+            "a row of mandoline_state has a stamp of {length} bytes, not 24: restore the row from a backup"
+        ))
+    })
 }

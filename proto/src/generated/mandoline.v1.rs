@@ -204,6 +204,18 @@ pub struct WatchRequest {
     #[prost(string, tag = "3")]
     pub watcher: ::prost::alloc::string::String,
 }
+/// Tells a job's database from its copies. A number that the server's provider hides is 0.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DatabaseIdentity {
+    /// The system identifier of the PostgreSQL server.
+    #[prost(fixed64, tag = "1")]
+    pub system: u64,
+    /// The OID of the database within its server.
+    #[prost(uint64, tag = "2")]
+    pub oid: u64,
+    #[prost(uint64, tag = "3")]
+    pub timeline: u64,
+}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Phase {
@@ -728,7 +740,7 @@ pub struct Heartbeat {
     #[prost(message, optional, tag = "2")]
     pub work: ::core::option::Option<WorkReport>,
 }
-/// What a task's moves wait for, and what the task has lost. It is for operators.
+/// What a task's moves wait for, and what the task has lost.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WorkReport {
     #[prost(message, optional, tag = "1")]
@@ -749,6 +761,10 @@ pub struct WorkReport {
     /// Only from tasks with a store.
     #[prost(message, optional, tag = "7")]
     pub store: ::core::option::Option<StoreReport>,
+    #[prost(message, optional, tag = "8")]
+    pub store_status: ::core::option::Option<StoreStatus>,
+    #[prost(message, optional, tag = "9")]
+    pub heavy_keys: ::core::option::Option<HeavyKeys>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StoreReport {
@@ -761,6 +777,53 @@ pub struct StoreReport {
     /// What has lately gone wrong, or empty. The leader reads 300 characters.
     #[prost(string, tag = "3")]
     pub problem: ::prost::alloc::string::String,
+    /// The newest format of the store's tables that the task can use. A task of 0.1.1 sends 0.
+    #[prost(uint32, tag = "4")]
+    pub newest_format: u32,
+}
+/// The part of a report on which the leader acts.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StoreStatus {
+    #[prost(enumeration = "StoreReach", tag = "1")]
+    pub reach: i32,
+    /// The database that the task uses, if the job has yet to record it.
+    #[prost(message, optional, tag = "2")]
+    pub database: ::core::option::Option<DatabaseIdentity>,
+    /// The keys whose rows the task's server was loading when it ended, the earliest first. The leader
+    /// reads the first 10.
+    #[prost(fixed64, repeated, tag = "3")]
+    pub unanswered_loads: ::prost::alloc::vec::Vec<u64>,
+}
+/// The keys that have lately cost a task's store most. The leader reads the first 10 of each list.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HeavyKeys {
+    /// By the bytes of their states.
+    #[prost(message, repeated, tag = "1")]
+    pub largest: ::prost::alloc::vec::Vec<RankedKey>,
+    /// By the longest time for which their output has waited for a save, in microseconds.
+    #[prost(message, repeated, tag = "2")]
+    pub longest_held: ::prost::alloc::vec::Vec<RankedKey>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RankedKey {
+    #[prost(fixed64, tag = "1")]
+    pub key: u64,
+    /// The first 64 bytes of the key.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub text: ::core::option::Option<::prost::bytes::Bytes>,
+    #[prost(uint64, tag = "3")]
+    pub figure: u64,
+}
+/// What the leader tells each task with a store.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StoreOrders {
+    /// The database that the job has recorded, if any.
+    #[prost(message, optional, tag = "1")]
+    pub database: ::core::option::Option<DatabaseIdentity>,
+    /// A task without keys may stop polling, because no operator waits for a deletion, and no other
+    /// task fails to reach the database.
+    #[prost(bool, tag = "2")]
+    pub may_sleep: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CarryReport {
@@ -996,7 +1059,7 @@ pub struct Refused {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SessionReply {
-    #[prost(oneof = "session_reply::Reply", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "session_reply::Reply", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
     pub reply: ::core::option::Option<session_reply::Reply>,
 }
 /// Nested message and enum types in `SessionReply`.
@@ -1023,6 +1086,9 @@ pub mod session_reply {
         /// Sent after `attached` and after each change, to tasks that say `takes_callers`.
         #[prost(message, tag = "8")]
         Callers(super::JobCallers),
+        /// Sent to a task with a store: after `attached`, before any update, and after each change.
+        #[prost(message, tag = "9")]
+        StoreOrders(super::StoreOrders),
     }
 }
 /// The callers that may follow the job. The task admits them at its port for other processes.
@@ -1135,6 +1201,45 @@ pub mod offer_reply {
         Taken(super::Taken),
         #[prost(message, tag = "2")]
         Redirect(super::Redirect),
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum StoreReach {
+    Unspecified = 0,
+    /// The task gets answers from its database.
+    Reached = 1,
+    /// All its statements have failed for some seconds.
+    Failing = 2,
+    /// They have failed for so long that its requests fail too.
+    CutOff = 3,
+    /// It has had neither an answer nor a failure for some seconds, as when it has no keys.
+    Unknown = 4,
+}
+impl StoreReach {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "STORE_REACH_UNSPECIFIED",
+            Self::Reached => "STORE_REACH_REACHED",
+            Self::Failing => "STORE_REACH_FAILING",
+            Self::CutOff => "STORE_REACH_CUT_OFF",
+            Self::Unknown => "STORE_REACH_UNKNOWN",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "STORE_REACH_UNSPECIFIED" => Some(Self::Unspecified),
+            "STORE_REACH_REACHED" => Some(Self::Reached),
+            "STORE_REACH_FAILING" => Some(Self::Failing),
+            "STORE_REACH_CUT_OFF" => Some(Self::CutOff),
+            "STORE_REACH_UNKNOWN" => Some(Self::Unknown),
+            _ => None,
+        }
     }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -3296,6 +3401,10 @@ pub struct CarriedKey {
     /// no store.
     #[prost(bytes = "bytes", tag = "4")]
     pub version: ::prost::bytes::Bytes,
+    /// The owner cannot reach the store, so the state may have changes beyond that version, and the
+    /// store may have another one.
+    #[prost(bool, tag = "5")]
+    pub is_unflushed: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CarryReceipt {
@@ -4207,6 +4316,9 @@ pub struct JobStatus {
     /// Whether the job is known never to have had a store, so that its first task may bind one.
     #[prost(bool, tag = "28")]
     pub never_had_store: bool,
+    /// The database that has that store, if the job has recorded it.
+    #[prost(message, optional, tag = "29")]
+    pub database: ::core::option::Option<DatabaseIdentity>,
 }
 /// The work that a process has lost since it started.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4433,9 +4545,19 @@ pub struct SetJobStoreRequest {
     /// Empty: the job has no store from now on.
     #[prost(string, tag = "2")]
     pub store_id: ::prost::alloc::string::String,
+    /// The database that has the store. Absent: the next task reports it.
+    #[prost(message, optional, tag = "3")]
+    pub database: ::core::option::Option<DatabaseIdentity>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetJobStoreReply {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WakeTasksRequest {
+    #[prost(string, tag = "1")]
+    pub job: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WakeTasksReply {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PinSliceRequest {
     #[prost(string, tag = "1")]
@@ -4884,6 +5006,8 @@ pub struct ListHotRequest {
     /// The most entries to return; 0: 20.
     #[prost(uint32, tag = "2")]
     pub most: u32,
+    #[prost(enumeration = "HotOrder", tag = "3")]
+    pub order: i32,
 }
 /// A key with much load, or a slice if its tasks do not report keys.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4900,6 +5024,9 @@ pub struct Hot {
     /// The tasks that serve it.
     #[prost(string, repeated, tag = "4")]
     pub tasks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// In place of `load`, for the other orders: bytes, or microseconds.
+    #[prost(uint64, tag = "5")]
+    pub figure: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListHotReply {
@@ -4909,6 +5036,9 @@ pub struct ListHotReply {
     /// The load of the whole job, in thousandths of a unit per second.
     #[prost(uint64, tag = "2")]
     pub total: u64,
+    /// The order of the list. An assigner of 0.1.1 knows only the load.
+    #[prost(enumeration = "HotOrder", tag = "3")]
+    pub order: i32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StatusRequest {}
@@ -5243,6 +5373,38 @@ impl Word {
         }
     }
 }
+/// What makes a key hot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum HotOrder {
+    Load = 0,
+    /// Only in a job with a store: the size of its state.
+    Size = 1,
+    /// The same for the longest time for which its output has waited for a save.
+    HeldTime = 2,
+}
+impl HotOrder {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Load => "HOT_ORDER_LOAD",
+            Self::Size => "HOT_ORDER_SIZE",
+            Self::HeldTime => "HOT_ORDER_HELD_TIME",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "HOT_ORDER_LOAD" => Some(Self::Load),
+            "HOT_ORDER_SIZE" => Some(Self::Size),
+            "HOT_ORDER_HELD_TIME" => Some(Self::HeldTime),
+            _ => None,
+        }
+    }
+}
 /// Generated client implementations.
 pub mod admin_client {
     #![allow(
@@ -5485,6 +5647,28 @@ pub mod admin_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("mandoline.v1.Admin", "SetJobStore"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Makes all tasks of a job poll their store for half a minute, also those without keys.
+        pub async fn wake_tasks(
+            &mut self,
+            request: impl tonic::IntoRequest<super::WakeTasksRequest>,
+        ) -> std::result::Result<tonic::Response<super::WakeTasksReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mandoline.v1.Admin/WakeTasks",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mandoline.v1.Admin", "WakeTasks"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn pin_slice(
@@ -6155,6 +6339,11 @@ pub mod admin_server {
             tonic::Response<super::SetJobStoreReply>,
             tonic::Status,
         >;
+        /// Makes all tasks of a job poll their store for half a minute, also those without keys.
+        async fn wake_tasks(
+            &self,
+            request: tonic::Request<super::WakeTasksRequest>,
+        ) -> std::result::Result<tonic::Response<super::WakeTasksReply>, tonic::Status>;
         async fn pin_slice(
             &self,
             request: tonic::Request<super::PinSliceRequest>,
@@ -6687,6 +6876,49 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetJobStoreSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mandoline.v1.Admin/WakeTasks" => {
+                    #[allow(non_camel_case_types)]
+                    struct WakeTasksSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::WakeTasksRequest>
+                    for WakeTasksSvc<T> {
+                        type Response = super::WakeTasksReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::WakeTasksRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::wake_tasks(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = WakeTasksSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -7924,7 +8156,7 @@ pub struct Command {
     pub origin: ::core::option::Option<Origin>,
     #[prost(
         oneof = "command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41"
     )]
     pub command: ::core::option::Option<command::Command>,
 }
@@ -7998,6 +8230,8 @@ pub mod command {
         /// Only with the log feature 16.
         #[prost(message, tag = "40")]
         SetStore(super::SetStore),
+        #[prost(message, tag = "41")]
+        RecordDatabase(super::RecordDatabase),
     }
 }
 /// Who asked for a change, and when.
@@ -8031,6 +8265,16 @@ pub struct SetStore {
     /// Absent: the job has no store from now on.
     #[prost(string, optional, tag = "2")]
     pub id: ::core::option::Option<::prost::alloc::string::String>,
+    /// Absent: the next task reports it.
+    #[prost(message, optional, tag = "3")]
+    pub database: ::core::option::Option<DatabaseIdentity>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordDatabase {
+    #[prost(string, tag = "1")]
+    pub job: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub database: ::core::option::Option<DatabaseIdentity>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NoteLastReport {
@@ -8366,6 +8610,9 @@ pub struct Job {
     pub store_id: ::prost::alloc::string::String,
     #[prost(bool, tag = "28")]
     pub never_had_store: bool,
+    /// With the same feature: the database that has the store, if a task has reported it.
+    #[prost(message, optional, tag = "29")]
+    pub database: ::core::option::Option<DatabaseIdentity>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DocumentVersion {

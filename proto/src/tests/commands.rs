@@ -15,7 +15,9 @@ use mandoline_core::proxies::pause_flags::PauseId;
 
 use crate::pb;
 use crate::tests::check_round_trip;
-use crate::tests::fixtures::{NOW, crash, edit, full_spec, info, order, origin, slice, step};
+use crate::tests::fixtures::{
+    NOW, crash, database, edit, full_spec, info, order, origin, slice, step,
+};
 
 /// A spec of an exclusive job.
 fn exclusive() -> JobSpec {
@@ -70,8 +72,13 @@ fn commands() -> Vec<Command> {
         Command::Pin { job: job.clone(), slice: slice(5, 9), task: "t1".parse().unwrap() },
         Command::Unpin { job: job.clone(), slice: slice(5, 9) },
         Command::DeclareLost { job: job.clone(), sessions: vec![session, SessionId(9)] },
-        Command::SetStore { job: job.clone(), id: Some("4f2a".to_owned()) },
-        Command::SetStore { job: job.clone(), id: None },
+        Command::SetStore {
+            job: job.clone(),
+            id: Some("4f2a".to_owned()),
+            database: Some(database()),
+        },
+        Command::RecordDatabase { job: job.clone(), database: database() },
+        Command::SetStore { job: job.clone(), id: None, database: None },
         Command::Quarantine {
             job: job.clone(),
             slices: vec![slice(5, 9), slice(20, 20)],

@@ -6,6 +6,7 @@ use std::time::Duration;
 use mandoline_core::balance::plan::{Move, Reason};
 use mandoline_core::balance::quarantine::Crash;
 use mandoline_core::model::assignment::{Assignment, Replica, Replicas, SliceAssignment};
+use mandoline_core::model::database_identity::DatabaseIdentity;
 use mandoline_core::model::generation::Generation;
 use mandoline_core::model::hand_off::{HandOffId, HandOffPhase, Transit};
 use mandoline_core::model::key_hash::SliceKey;
@@ -171,4 +172,8 @@ pub(super) fn origin() -> EntryOrigin {
         at: WallTime::from_millis(1_798_000_000_123),
         by: Some(Operator::new("ann@laptop")),
     }
+}
+
+pub(super) const fn database() -> DatabaseIdentity {
+    DatabaseIdentity { system: Some(u64::MAX), oid: 5, timeline: None }
 }

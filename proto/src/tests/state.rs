@@ -18,7 +18,7 @@ use mandoline_core::proxies::document_store::{DocumentEdit, DocumentStore};
 use crate::pb;
 use crate::tests::check_round_trip;
 use crate::tests::fixtures::{
-    NOW, assignment, crash, edit, flags, full_spec, origin, owned, slice, step,
+    NOW, assignment, crash, database, edit, flags, full_spec, origin, owned, slice, step,
 };
 
 fn documents() -> DocumentStore {
@@ -62,6 +62,7 @@ fn state() -> ClusterState {
             .map(|slice| Quarantine { slice, task: "t9".parse().unwrap(), crashes: vec![crash()] })
             .into(),
         store: mandoline_core::log::state::JobStore::Id("4f2a".to_owned()),
+        database: Some(database()),
         declared_lost: [SessionId(1), SessionId(7)].into(),
         departed: ["t8", "t7"].map(|name| name.parse().unwrap()).into(),
         churn: Churn { moves: 1, keys: 2, load: 3 },

@@ -7,8 +7,6 @@ use mandoline_core::model::generation::Generation;
 use mandoline_core::owner::key_table::{Export, NamedKey, StateDigest, UnloadReason};
 use ring::digest::{SHA256, digest};
 
-/// The most bytes of one key's serialised state.
-pub const STATE_MAX_BYTES: usize = 16 << 20;
 /// How long a move waits for one call. The batch's keys are closed meanwhile, and their requests
 /// fail after 10 s.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -20,7 +18,7 @@ pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 #[tonic::async_trait]
 pub trait Application: Send + Sync + 'static {
     /// Serialises a key's state, and keeps it. Fails rather than exceed [`CALL_TIMEOUT`] or
-    /// [`STATE_MAX_BYTES`].
+    /// [`STATE_MAX_BYTES`](mandoline_core::owner::store::STATE_MAX_BYTES).
     async fn export(&self, key: &NamedKey) -> Result<Export<Bytes>, ExportError>;
 
     /// Does the same for a save. May return `None` if the state still has the digest `saved`.

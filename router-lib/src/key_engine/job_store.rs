@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use mandoline_core::model::database_identity::DatabaseIdentity;
 use mandoline_core::model::name::JobName;
 use mandoline_core::model::task::Address;
 use mandoline_distributor::connect::Connector;
@@ -30,6 +31,7 @@ pub async fn open_job_store(
     let answer = ask().await;
     let database = match answer {
         Answer::New(_) => Database::create(url).await?,
+        Answer::WithStore(recorded) => Database::open_recorded(url, recorded).await?,
         _ => Database::open(url).await?,
     };
     match answer {
@@ -46,7 +48,7 @@ pub async fn open_job_store(
         Answer::NoJob if database.last_writer(job).await?.is_some() => {
             return Err(Error::RowsWithoutJob(job.clone()));
         }
-        Answer::NoJob | Answer::WithStore | Answer::None => {}
+        Answer::NoJob | Answer::WithStore(_) | Answer::None => {}
     }
     Ok(database)
 }
@@ -58,8 +60,9 @@ enum Answer {
     New(u64),
     /// The job has none, but may have had one.
     WithoutStore(u64),
-    /// The job has one, and the leader refuses a task with any other.
-    WithStore,
+    /// The job has one, and the leader refuses a task with any other. A copy of the database has
+    /// the same store, so the task itself has to compare it with the job's record.
+    WithStore(Option<DatabaseIdentity>),
     NoJob,
     None,
 }
@@ -91,7 +94,9 @@ async fn ask_assigner(job: &JobName, assigner: &Address, connector: &Connector) 
     };
     match status.generation.filter(|_| !status.stale) {
         None => Answer::None,
-        Some(_) if !status.store_id.is_empty() => Answer::WithStore,
+        Some(_) if !status.store_id.is_empty() => {
+            Answer::WithStore(status.database.and_then(|it| it.try_into().ok()))
+        }
         Some(generation) if status.never_had_store => Answer::New(generation.incarnation),
         Some(generation) => Answer::WithoutStore(generation.incarnation),
     }

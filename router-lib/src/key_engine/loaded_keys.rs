@@ -31,6 +31,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tracing::{debug, warn};
 
 use crate::key_engine::application::{Application, ImportError, Ownership, digest_of};
+use crate::key_engine::heavy_keys::KeyRankings;
 use crate::key_engine::status::TaskStatus;
 use crate::key_engine::store_backlogs::StoreBacklogs;
 use crate::key_engine::store_health::StoreHealth;
@@ -53,6 +54,8 @@ pub(super) struct ExportedState {
     pub(super) bytes: Bytes,
     /// The version in which the store has these bytes. `None` if their task has no store.
     pub(super) version: Option<Stamp>,
+    /// Whether their task could not ask the store, so that the version is only the last confirmed.
+    pub(super) is_unflushed: bool,
 }
 
 /// The keys in the application's memory.
@@ -83,6 +86,7 @@ pub struct LoadedKeys {
     has_new_orphans: AtomicBool,
     pub(super) store_health: StoreHealth,
     pub(super) backlogs: StoreBacklogs,
+    pub(super) rankings: KeyRankings,
 }
 
 /// A user of a key. The key is not evicted until this is dropped.
@@ -172,7 +176,11 @@ impl KeyUse {
                 let digest = digest_of(&state.bytes);
                 keys.with(|table, _| {
                     table.note_carried(key, ownership.token, state.version, digest);
+                    if state.is_unflushed {
+                        table.check_row(key);
+                    }
                 });
+                keys.rankings.note_size(key, state.bytes.len());
             }
             Err(ImportError::Unanswered(_)) => self.abandon(),
             Ok(()) | Err(ImportError::Refused(_)) => {}
@@ -227,6 +235,7 @@ impl LoadedKeys {
             has_new_orphans: AtomicBool::new(false),
             store_health: StoreHealth::default(),
             backlogs: StoreBacklogs::new(),
+            rankings: KeyRankings::default(),
         }
     }
 
@@ -311,8 +320,12 @@ impl LoadedKeys {
 
     /// Describes a key that cannot move, for operators.
     pub(super) fn staying(&self, key: &NamedKey, reason: StayReason) -> StayingKey {
-        let text = KeyText::unless_drawn(key.text.as_bytes()).filter(|_| self.has_public_keys);
-        StayingKey { key: key.hash, text, reason }
+        StayingKey { key: key.hash, text: self.public_text(key), reason }
+    }
+
+    /// Returns a key's text, if operators may read it.
+    pub(super) fn public_text(&self, key: &NamedKey) -> Option<KeyText> {
+        KeyText::unless_drawn(key.text.as_bytes()).filter(|_| self.has_public_keys)
     }
 
     /// Waits until the application has evicted the keys of a slice, or until its release is over.

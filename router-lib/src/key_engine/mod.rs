@@ -15,12 +15,15 @@ mod application;
 mod job_store;
 mod store_health;
 mod store_backlogs;
+mod heavy_keys;
+mod unanswered_loads;
 mod status;
 mod loaded_keys;
 mod application_end;
 mod saving;
 mod state_budget;
 mod saver;
+mod store_watch;
 mod permit;
 mod carry;
 
@@ -34,17 +37,19 @@ use tracing::debug;
 use crate::key_engine::saver::Saver;
 use crate::slicelet::{Builder, NotOwner};
 
+pub use mandoline_core::model::database_identity::DatabaseIdentity;
 pub use mandoline_core::owner::key_table::{
     Conditions, CopyVoid, Export, KeyLimit, NamedKey, Pressure, ServerState, StateDigest,
     TableFull, Ticket, UnloadReason,
 };
 pub use mandoline_core::owner::stamp::Stamp;
 pub use mandoline_core::owner::store::{
-    Row, SMALL_STATE_MAX_BYTES, STORE_TIMEOUT, STORED_KEY_MAX_BYTES, Store, StoreNews,
+    Row, SMALL_STATE_MAX_BYTES, STATE_MAX_BYTES, STORE_TIMEOUT, STORED_KEY_MAX_BYTES, Store,
+    StoreNews,
 };
 
 pub use crate::key_engine::application::{
-    Application, CALL_TIMEOUT, ExportError, HashedState, ImportError, Ownership, STATE_MAX_BYTES,
+    Application, CALL_TIMEOUT, ExportError, HashedState, ImportError, Ownership,
 };
 pub use crate::key_engine::carry::{Carrier, CarryConfig, PeerGroup};
 #[cfg(feature = "drivers")]
@@ -104,7 +109,7 @@ impl KeyEngine {
         let saver = carry.as_ref().and_then(|CarryConfig { store, job, .. }| {
             Some(Arc::new(Saver::new(Arc::clone(&keys), store.clone()?, job.clone())))
         });
-        let carrier = carry.map(|config| Carrier::new(&keys, config));
+        let carrier = carry.map(|config| Carrier::new(&keys, saver.clone(), config));
         Self { keys, carrier, saver }
     }
 
@@ -154,7 +159,8 @@ impl KeyEngine {
     pub(crate) async fn run_moves(&self) {
         let carry = OptionFuture::from(self.carrier.as_ref().map(|it| Box::pin(it.run())));
         let save = OptionFuture::from(self.saver.as_ref().map(|it| Box::pin(it.run())));
-        tokio::join!(self.keys.run(), carry, save);
+        let watch = OptionFuture::from(self.saver.as_ref().map(|it| Box::pin(it.watch_store())));
+        tokio::join!(self.keys.run(), carry, save, watch);
     }
 
     /// The part that has to follow the lease's clock, which is virtual in a test service.
@@ -203,6 +209,9 @@ impl KeyEngine {
 
     /// Counts the keys of an application that has ended as lost, and those on their way to it.
     pub fn note_application_end(&self) {
+        if let Some(saver) = &self.saver {
+            saver.report();
+        }
         if let Some(carrier) = &self.carrier {
             carrier.lose_staged();
         }

@@ -4,27 +4,29 @@
 //! the database. So a gate's read, which needs only an export, never stands behind chains that wait
 //! for the database.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use mandoline_core::model::generation::Generation;
-use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::name::JobName;
+use mandoline_core::model::store_report::StoreOrders;
 use mandoline_core::owner::key_table::{NamedKey, StateDigest, StepResult, StoreStep};
 use mandoline_core::owner::stamp::Stamp;
-use mandoline_core::owner::store::{Row, Store, StoreNews};
+use mandoline_core::owner::store::{Row, Store};
 use mandoline_plumbing::log_throttle::LogThrottle;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::guard::Guard;
 use crate::key_engine::application::{ExportError, HashedState, ImportError, Ownership, digest_of};
 use crate::key_engine::loaded_keys::LoadedKeys;
 use crate::key_engine::state_budget::{Reservation, StateBudget};
 use crate::key_engine::store_backlogs::PendingStatement;
+use crate::key_engine::unanswered_loads::UnansweredLoads;
 use crate::startup_warning::warn_or_print;
 
 /// Requests bound the number of first attempts, but a stop may flush all keys at once. Beyond this
@@ -37,19 +39,15 @@ const OTHER_CHAINS: LaneLimits =
     LaneLimits { chains: 128, calls: 8, failure_pause: Some(Duration::from_millis(250)) };
 /// The calls for keys that have failed may hang again, so they have this many turns of their own.
 const RETRY_CALLS_MAX: usize = 32;
-/// The time between two questions whether the database has failed over or has a request of an
-/// operator, and between two reports. A heartbeat takes a report along about as often.
-const POLL_EVERY: Duration = Duration::from_secs(1);
-/// The time between two deletions of old empty rows. A task begins soon, because it may not live
-/// for long.
-const CLEAN_FIRST_AFTER: Duration = Duration::from_secs(60);
-const CLEAN_EVERY: Duration = Duration::from_secs(3_600);
+/// The interval at which a statement that waits asks whether anybody still needs it.
+const NEED_CHECK_EVERY: Duration = Duration::from_millis(250);
 
 /// The link between a task's keys and its store.
 pub(super) struct Saver {
-    keys: Arc<LoadedKeys>,
+    pub(super) keys: Arc<LoadedKeys>,
     pub(super) store: Arc<dyn Store>,
-    job: JobName,
+    pub(super) job: JobName,
+    pub(super) loads: UnansweredLoads,
     budget: StateBudget,
     retry_calls: Arc<Semaphore>,
     reload_log: LogThrottle,
@@ -83,7 +81,15 @@ impl Saver {
     pub(super) fn new(keys: Arc<LoadedKeys>, store: Arc<dyn Store>, job: JobName) -> Self {
         let budget = StateBudget::new();
         let retry_calls = Arc::new(Semaphore::new(RETRY_CALLS_MAX));
-        Self { keys, store, job, budget, retry_calls, reload_log: LogThrottle::default() }
+        Self {
+            keys,
+            store,
+            job,
+            loads: UnansweredLoads::default(),
+            budget,
+            retry_calls,
+            reload_log: LogThrottle::default(),
+        }
     }
 
     /// Runs for ever.
@@ -94,10 +100,7 @@ impl Saver {
         let other_chain = || keys.with(|table, _| table.next_store_step(right));
         tokio::join!(
             self.run_lane(FIRST_ATTEMPTS, &keys.has_first_attempts, first_attempt),
-            self.run_lane(OTHER_CHAINS, &keys.has_store_steps, other_chain),
-            self.poll_store(),
-            self.delete_empty_rows(),
-            self.report_health()
+            self.run_lane(OTHER_CHAINS, &keys.has_store_steps, other_chain)
         );
     }
 
@@ -147,10 +150,7 @@ impl Saver {
         let mut next = Some(first);
         let mut result = StepResult::Failed;
         while let Some(step) = next {
-            result = self.run_step(step, &mut chain).await.unwrap_or_else(|why| {
-                self.note_failure(&why);
-                StepResult::Failed
-            });
+            result = self.run_step(step, &mut chain).await.unwrap_or(StepResult::Failed);
             next = self.keys.with(|table, now| table.end_store_step(now, &chain.key, result));
         }
 
@@ -161,29 +161,71 @@ impl Saver {
         }
     }
 
-    /// Fails if the database does.
-    async fn run_step<'a>(
-        &'a self,
-        step: StoreStep,
-        chain: &mut Chain<'a>,
-    ) -> Result<StepResult, String> {
-        Ok(match step {
-            StoreStep::Claim(stamp) => self.claim(chain, stamp).await?,
-            StoreStep::Import => self.import(chain).await,
-            StoreStep::Export(saved) => self.export(chain, saved).await,
-            StoreStep::Save(version) => self.save(chain, version).await?,
+    /// Returns `None` if a statement has failed.
+    async fn run_step<'a>(&'a self, step: StoreStep, chain: &mut Chain<'a>) -> Option<StepResult> {
+        match step {
+            StoreStep::Claim(stamp) => self.claim(chain, stamp).await,
+            StoreStep::Import => Some(self.import(chain).await),
+            StoreStep::Export(saved) => Some(self.export(chain, saved).await),
+            StoreStep::Save(version) => self.save(chain, version).await,
             StoreStep::Check => {
-                StepResult::Checked(self.store.version(&self.job, &chain.key.text).await?)
+                let check = self.store.version(&self.job, &chain.key.text);
+                self.while_needed(&chain.key, check).await.map(StepResult::Checked)
             }
-        })
+        }
     }
 
-    async fn claim(&self, chain: &mut Chain<'_>, stamp: Stamp) -> Result<StepResult, String> {
+    /// Runs a key's statement, and gives it up once nobody needs it.
+    async fn while_needed<T>(
+        &self,
+        key: &NamedKey,
+        statement: impl Future<Output = Result<T, String>>,
+    ) -> Option<T> {
+        let mut statement = pin!(self.ask_store(statement));
+        loop {
+            match timeout(NEED_CHECK_EVERY, &mut statement).await {
+                Ok(result) => return result.ok(),
+                Err(_) if self.keys.with(|table, _| table.is_statement_needless(key)) => {
+                    return None;
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Runs any statement, and records how it has ended.
+    pub(super) async fn ask_store<T>(
+        &self,
+        statement: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, String> {
+        let began = Instant::now();
+        let result = statement.await;
+        self.keys.store_health.note_statement(began, result.is_ok());
+        if let Err(why) = &result {
+            self.keys.status.counts().store_failures.fetch_add(1, Ordering::Relaxed);
+            self.keys.store_health.note_failure(why);
+        }
+        result
+    }
+
+    /// Tells the store which database the job has recorded, and returns all of the leader's orders.
+    /// They come before the first assignment, and so before the first claim.
+    pub(super) fn follow_orders(&self) -> StoreOrders {
+        let orders = self.keys.status.slicelet().map(|it| it.store_orders()).unwrap_or_default();
+        if let Some(recorded) = orders.database {
+            self.store.expect_database(recorded);
+        }
+        orders
+    }
+
+    async fn claim(&self, chain: &mut Chain<'_>, stamp: Stamp) -> Option<StepResult> {
+        self.follow_orders();
         loop {
             let statement = self.keys.backlogs.claims.begin();
-            let row = self.store.claim(&self.job, &chain.key.text, stamp).await?;
+            let claim = self.store.claim(&self.job, &chain.key.text, stamp);
+            let row = self.while_needed(&chain.key, claim).await?;
             let Some(Row { version, state }) = row else {
-                return Ok(self.note_reload(&chain.key, "another task has claimed it"));
+                return Some(self.note_reload(&chain.key, "another task has claimed it"));
             };
             statement.commit(state.len());
 
@@ -194,7 +236,8 @@ impl Saver {
             }
             chain.state = state;
             chain.token = stamp.token;
-            return Ok(StepResult::Claimed(version, digest_of(&chain.state)));
+            self.keys.rankings.note_size(&chain.key, chain.state.len());
+            return Some(StepResult::Claimed(version, digest_of(&chain.state)));
         }
     }
 
@@ -203,7 +246,15 @@ impl Saver {
         let _turn = chain.calls.acquire().await;
         let since = self.guard(key).map_or(*token, |guard| guard.since());
         let ownership = Ownership { since, token: *token };
-        match self.keys.application.import(key, chain.state.clone(), ownership).await {
+        // An empty row is no cause of a crash.
+        if !chain.state.is_empty() {
+            self.loads.begin(key.hash);
+        }
+        let imported = self.keys.application.import(key, chain.state.clone(), ownership).await;
+        if !matches!(imported, Err(ImportError::Unanswered(_))) {
+            self.loads.note_answer(key.hash);
+        }
+        match imported {
             Ok(()) => StepResult::Imported,
             Err(ImportError::Refused(why)) => self.note_refusal(key, &why),
             Err(ImportError::Unanswered(why)) => {
@@ -240,86 +291,22 @@ impl Saver {
         }
     }
 
-    async fn save(&self, chain: &mut Chain<'_>, version: Stamp) -> Result<StepResult, String> {
+    async fn save(&self, chain: &mut Chain<'_>, version: Stamp) -> Option<StepResult> {
         let statement =
             chain.waiting_save.take().unwrap_or_else(|| self.keys.backlogs.saves.begin());
         let row = Row { version, state: chain.state.clone() };
-        if !self.store.save(&self.job, &chain.key.text, row).await? {
-            return Ok(StepResult::Refused);
+        self.keys.rankings.note_size(&chain.key, chain.state.len());
+        if !self.while_needed(&chain.key, self.store.save(&self.job, &chain.key.text, row)).await? {
+            return Some(StepResult::Refused);
         }
         self.keys.store_health.note_save(statement.commit(chain.state.len()));
         self.keys.status.counts().store_saves.fetch_add(1, Ordering::Relaxed);
-        Ok(StepResult::Saved)
-    }
-
-    async fn poll_store(&self) {
-        let mut epoch = None;
-        loop {
-            if let Err(why) = self.follow_news(&mut epoch).await {
-                self.note_failure(&why);
-            }
-            sleep(POLL_EVERY).await;
-        }
-    }
-
-    async fn follow_news(&self, known_epoch: &mut Option<i64>) -> Result<(), String> {
-        let StoreNews { epoch, deletions } = self.store.poll(&self.job).await?;
-        // The database may have lost commits. A key that gets no further write would then have its
-        // only copy in memory, and nobody would know.
-        if known_epoch.replace(epoch) != Some(epoch) {
-            self.keys.with(|table, _| table.check_all_rows());
-        }
-        for text in deletions {
-            self.delete(&NamedKey { hash: SliceKey::of(text.as_bytes()), text: text.into() })
-                .await?;
-        }
-        Ok(())
-    }
-
-    /// Carries out `mandoline store delete`. Its request comes through the database, because
-    /// anybody who can write there may delete state, and a task has no port for operators.
-    async fn delete(&self, key: &NamedKey) -> Result<(), String> {
-        // The guard keeps the key from moving meanwhile.
-        let Some(guard) = self.guard(key) else { return Ok(()) };
-        let token = guard.fencing_token();
-        match self.keys.change(|table, _| table.begin_deletion(key, token)) {
-            Some(stamp) => self.store.delete(&self.job, &key.text, stamp).await,
-            None => Ok(()),
-        }
-    }
-
-    /// Each claim leaves a row, also for a key that a crawler has made up.
-    async fn delete_empty_rows(&self) {
-        sleep(CLEAN_FIRST_AFTER).await;
-        loop {
-            let has_more = self.store.delete_empty_rows(&self.job).await;
-            if !has_more.inspect_err(|why| self.note_failure(why)).unwrap_or(false) {
-                sleep(CLEAN_EVERY).await;
-            }
-        }
-    }
-
-    async fn report_health(&self) {
-        let LoadedKeys { status, store_health, .. } = &*self.keys;
-        status.until_registered().await;
-        loop {
-            let report = store_health.report();
-            status.counts().store_latency_micros.store(report.latency_micros, Ordering::Relaxed);
-            if let Some(slicelet) = status.slicelet() {
-                slicelet.report_store(report);
-            }
-            sleep(POLL_EVERY).await;
-        }
+        Some(StepResult::Saved)
     }
 
     /// Returns a guard, if the key is owned and open.
-    fn guard(&self, key: &NamedKey) -> Option<Guard> {
+    pub(super) fn guard(&self, key: &NamedKey) -> Option<Guard> {
         self.keys.status.slicelet()?.acquire_at(key.hash, 0.0).ok()
-    }
-
-    fn note_failure(&self, why: &str) {
-        self.keys.status.counts().store_failures.fetch_add(1, Ordering::Relaxed);
-        self.keys.store_health.note_failure(why);
     }
 
     fn note_export_error(&self, key: &NamedKey, error: ExportError) -> StepResult {

@@ -3,11 +3,16 @@
 use std::pin::pin;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::future::select;
 use mandoline_core::model::generation::Generation;
-use mandoline_core::owner::key_table::{CopyVoid, Export, FlushStatus, KeyRight, NamedKey, Ticket};
+use mandoline_core::model::store_report::StoreReach;
+use mandoline_core::owner::key_table::{
+    CopyVoid, Export, FlushStatus, KeyRight, NamedKey, Ticket, UnflushedCopy,
+};
+use mandoline_core::owner::stamp::Stamp;
 use mandoline_core::owner::store::STORE_TIMEOUT;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::key_engine::application::{CALL_TIMEOUT, ExportError};
 use crate::key_engine::loaded_keys::{ExportedState, KeyUse, LoadedKeys, Table};
@@ -150,7 +155,11 @@ impl LoadedKeys {
     pub(super) async fn export(&self, key: &NamedKey) -> Result<Export<ExportedState>, String> {
         if !self.has_store() {
             return match self.application.export(key).await {
-                Ok(export) => Ok(export.map(|bytes| ExportedState { bytes, version: None })),
+                Ok(export) => Ok(export.map(|bytes| ExportedState {
+                    bytes,
+                    version: None,
+                    is_unflushed: false,
+                })),
                 Err(ExportError::Forgotten(_)) => {
                     self.change(|table, _| table.note_forgotten(key));
                     Ok(Export::Empty)
@@ -164,9 +173,36 @@ impl LoadedKeys {
             FlushStatus::NoCopy => return Ok(Export::Empty),
             FlushStatus::Pending | FlushStatus::Failing => return Err(UNSAVED.to_owned()),
         };
+        self.export_stored(key, version, false).await
+    }
+
+    /// Does the same for a move. A task that is cut off from the store sends the key as it is.
+    pub(super) async fn export_for_move(
+        &self,
+        key: &NamedKey,
+    ) -> Result<Export<ExportedState>, String> {
+        if self.store_health.reach() != StoreReach::CutOff {
+            return self.export(key).await;
+        }
+        match self.with(|table, _| table.unflushed_copy(key)) {
+            UnflushedCopy::Since(version) => self.export_stored(key, version, true).await,
+            UnflushedCopy::Missing => Ok(Export::Empty),
+        }
+    }
+
+    async fn export_stored(
+        &self,
+        key: &NamedKey,
+        version: Option<Stamp>,
+        is_unflushed: bool,
+    ) -> Result<Export<ExportedState>, String> {
+        let state = |bytes| Export::State(ExportedState { bytes, version, is_unflushed });
         match self.application.export(key).await {
-            Ok(Export::State(bytes)) if bytes.is_empty() => Ok(Export::Empty),
-            Ok(export) => Ok(export.map(|bytes| ExportedState { bytes, version })),
+            Ok(Export::Busy) => Ok(Export::Busy),
+            Ok(Export::State(bytes)) if !bytes.is_empty() => Ok(state(bytes)),
+            // The row may lack a deletion too.
+            Ok(_) if is_unflushed && version != Some(Stamp::ZERO) => Ok(state(Bytes::new())),
+            Ok(_) => Ok(Export::Empty),
             Err(ExportError::Failed(why)) => Err(why),
             // The next owner gets the key from its row.
             Err(ExportError::Forgotten(_) | ExportError::InvalidState(_)) => {
@@ -186,7 +222,10 @@ impl LoadedKeys {
 
     async fn until_saved(&self, key: &NamedKey, ticket: Ticket) -> Result<(), SaveError> {
         let saved = self.ask_after_each_chain(key, |table| finished(table.has_saved(key, ticket)));
-        let Ok(saved) = timeout(STORE_TIMEOUT, saved).await else {
+        let began = Instant::now();
+        let saved = timeout(STORE_TIMEOUT, saved).await;
+        self.rankings.note_held(key, began.elapsed());
+        let Ok(saved) = saved else {
             self.store_health.note_failed_request();
             return Err(SaveError::TimedOut);
         };

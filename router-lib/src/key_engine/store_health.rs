@@ -3,7 +3,9 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
-use mandoline_core::model::work_report::{StoreReport, counted};
+use mandoline_core::model::store_report::{StoreReach, StoreReport};
+use mandoline_core::model::text::counted;
+use mandoline_core::owner::store::{NEWEST_FORMAT, STORE_TIMEOUT};
 use mandoline_plumbing::lock::lock;
 use mandoline_plumbing::log_throttle::LogThrottle;
 use tokio::time::Instant;
@@ -14,6 +16,8 @@ use crate::startup_warning::warn_or_print;
 const FAILURE_GAP_MAX: Duration = Duration::from_secs(12);
 /// Failures are reported once they have gone on for this long. Requests sit a shorter time out.
 const FAILING_AFTER: Duration = Duration::from_secs(7);
+/// A task polls each second, so after this long without an answer more than a row is at fault.
+const UNREACHED_AFTER: Duration = Duration::from_secs(3);
 /// How long a single event is reported, so that monitoring sees its alarm several times.
 const REFUSAL_SHOWN_FOR: Duration = Duration::from_secs(60);
 const LOST_SAVES_SHOWN_FOR: Duration = Duration::from_secs(120);
@@ -33,6 +37,9 @@ pub(super) struct StoreHealth {
 #[derive(Default)]
 struct HealthRecord {
     latency: Option<Duration>,
+    last_answer: Option<Instant>,
+    /// Since when all statements have failed.
+    unreached_since: Option<Instant>,
     failures: Option<FailureStreak>,
     /// The time of the last request that has failed, and the number of those with its cause.
     failed_requests: Option<(Instant, u64)>,
@@ -50,6 +57,34 @@ impl StoreHealth {
     pub(super) fn note_save(&self, took: Duration) {
         let latency = &mut lock(&self.record).latency;
         *latency = Some((latency.unwrap_or(took) * (LATENCY_WEIGHT - 1) + took) / LATENCY_WEIGHT);
+    }
+
+    /// Records whether a statement that `began` then has succeeded.
+    pub(super) fn note_statement(&self, began: Instant, has_succeeded: bool) {
+        let mut record = lock(&self.record);
+        if has_succeeded {
+            record.last_answer = Some(Instant::now());
+            record.unreached_since = None;
+        } else if record.unreached_since.is_none() {
+            record.unreached_since = record.last_answer.max(Some(began));
+        }
+    }
+
+    /// Returns true if the last statement has failed.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        lock(&self.record).unreached_since.is_some()
+    }
+
+    pub(super) fn reach(&self) -> StoreReach {
+        let HealthRecord { last_answer, unreached_since, .. } = *lock(&self.record);
+        match unreached_since.map(|since| since.elapsed()) {
+            Some(time) if time >= STORE_TIMEOUT => StoreReach::CutOff,
+            Some(time) if time >= UNREACHED_AFTER => StoreReach::Failing,
+            _ if last_answer.is_some_and(|at| at.elapsed() < UNREACHED_AFTER) => {
+                StoreReach::Reached
+            }
+            _ => StoreReach::Unknown,
+        }
     }
 
     /// Records a call of the database or the application that is going to be repeated.
@@ -106,6 +141,7 @@ impl StoreHealth {
         StoreReport {
             latency_micros: latency.map_or(0, |time| time.as_micros() as u64),
             problem,
+            newest_format: NEWEST_FORMAT,
             ..StoreReport::default()
         }
     }
@@ -162,6 +198,26 @@ mod tests {
         assert!(has_problem(&[0, 5, 10], 11).await);
         assert!(!has_problem(&[0, 5, 10], 30).await);
         assert!(!has_problem(&[0, 20], 21).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_task_is_cut_off_only_while_no_statement_succeeds() {
+        let health = StoreHealth::default();
+        let began = Instant::now();
+        advance(STORE_TIMEOUT).await;
+        assert_eq!(health.reach(), StoreReach::Unknown);
+
+        // One row has kept its statement waiting.
+        health.note_statement(Instant::now(), true);
+        health.note_statement(began, false);
+        assert_eq!(health.reach(), StoreReach::Reached);
+        for reach in [StoreReach::Failing, StoreReach::CutOff] {
+            advance(STORE_TIMEOUT / 2).await;
+            health.note_statement(Instant::now(), false);
+            assert_eq!(health.reach(), reach);
+        }
+        health.note_statement(Instant::now(), true);
+        assert_eq!(health.reach(), StoreReach::Reached);
     }
 
     #[tokio::test(start_paused = true)]

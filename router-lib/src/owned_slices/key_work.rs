@@ -4,9 +4,10 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::store_report::{HeavyKeys, StoreOrders, StoreReport, StoreStatus};
 use mandoline_core::model::time::Time;
 use mandoline_core::model::work_report::{
-    CarryReport, LossCause, Losses, PendingWork, ServerFaults, StoreReport, WorkReport,
+    CarryReport, LossCause, Losses, PendingWork, ServerFaults, WorkReport,
 };
 use mandoline_core::owner::finishing::{Finisher, StatePath};
 use mandoline_core::session::StateLedger;
@@ -43,6 +44,10 @@ pub(crate) struct WorkLedger {
     pub(crate) server: Option<ServerFaults>,
     pub(crate) carry: Option<CarryReport>,
     pub(crate) store: Option<StoreReport>,
+    pub(crate) store_status: Option<StoreStatus>,
+    pub(crate) heavy_keys: Option<HeavyKeys>,
+    /// The leader's answer to those three.
+    pub(crate) store_orders: StoreOrders,
     /// Why the latest key could not be carried.
     pub(crate) problem: Option<String>,
     /// Stays empty unless the task transfers state in an exclusive job.
@@ -103,6 +108,8 @@ impl WorkLedger {
             losses: Losses { age, ..self.losses.clone() },
             server: self.server,
             carry: self.carry,
+            store_status: self.store_status.clone(),
+            heavy_keys: self.heavy_keys.clone(),
             store: self
                 .store
                 .clone()

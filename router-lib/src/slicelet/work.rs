@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use mandoline_core::model::key_hash::SliceKey;
-use mandoline_core::model::work_report::{CarryReport, LossCause, MovedKeys, StoreReport};
+use mandoline_core::model::store_report::{HeavyKeys, StoreOrders, StoreReport, StoreStatus};
+use mandoline_core::model::work_report::{CarryReport, LossCause, MovedKeys};
 use mandoline_plumbing::lock::lock;
 
 use crate::guard::{Guard, NotOwner};
@@ -99,8 +100,16 @@ impl Slicelet {
     }
 
     /// Reports the health of such a task's store. Its unsaved keys are the loaded keys.
-    pub(crate) fn report_store(&self, report: StoreReport) {
-        lock(&self.owned.ledger).store = Some(report);
+    pub(crate) fn report_store(&self, report: StoreReport, status: StoreStatus, keys: HeavyKeys) {
+        let mut ledger = lock(&self.owned.ledger);
+        ledger.store = Some(report);
+        ledger.store_status = Some(status);
+        ledger.heavy_keys = Some(keys);
+    }
+
+    /// Returns what the leader has last said about that store.
+    pub(crate) fn store_orders(&self) -> StoreOrders {
+        lock(&self.owned.ledger).store_orders
     }
 
     /// Reports keys whose state was lost without being stored. That raises the alarm `work_lost`.

@@ -8,6 +8,7 @@ from contextlib import suppress
 from clients import EventStream, WebSocket
 from history import History, assert_store_error
 from postgres import NOBODY
+from relay import Relay
 from service import Service
 
 
@@ -81,6 +82,33 @@ def drain_in_outage(service: Service, history: History) -> None:
     assert "work_lost" not in service.alarms()
 
 
+def one_task_cut_off(service: Service, history: History) -> None:
+    relay = Relay(service)
+    service.start_gate("a", url=relay.url)
+    service.start_gates("b", "c")
+    *written, set_back = service.keys_of("a", 4)
+    history.append(*written, set_back)
+    row = f"WHERE key = '{set_back}'"
+    older = service.database.sql(f"SELECT format('(%L, %L)', version, state) FROM mandoline_state {row}")
+    history.append(set_back)
+    newest = service.database.state(set_back)
+
+    # The other tasks have no keys, and so do not poll yet. One row goes back as in a failover.
+    relay.is_open.clear()
+    service.database.sql(f"UPDATE mandoline_state SET (version, state) = {older} {row}")
+    with history.busy(*written):
+        service.until("the task has no slices", lambda: service.tasks()["a"]["slices"] == 0)
+        history.until_progress(*written)
+        service.until("the only copy is saved", lambda: service.database.state(set_back) == newest)
+        service.until_store_fails("at a, ")
+
+        relay.is_open.set()
+        service.until_serving("a")
+        history.until_progress(*written)
+    assert "work_lost" not in service.alarms()
+    history.check_after_crash()
+
+
 def rooms_in_outage(service: Service, history: History) -> None:
     service.start_gate("a")
     talking = {"socket": WebSocket(service.port, "socket"), "stream": EventStream(service.port, "stream")}
@@ -123,4 +151,4 @@ def full_disk(service: Service, history: History) -> None:
     history.check()
 
 
-CASES = [minute_outage, short_outage, drain_in_outage, rooms_in_outage, full_disk]
+CASES = [minute_outage, one_task_cut_off, short_outage, drain_in_outage, rooms_in_outage, full_disk]

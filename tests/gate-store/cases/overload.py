@@ -1,9 +1,10 @@
 """The database gets more work than it can do."""
 
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 from history import History, assert_store_error
-from service import Service
+from service import JOB, Service
 
 MIB = 1 << 20
 # Each row costs time, so batches do not help. The database then writes ten rows a second on one connection.
@@ -56,8 +57,31 @@ def large_states(service: Service, history: History) -> None:
 
         service.crash_and_restart()
         list(pool.map(history.until_read, keys))
-    sizes = "SELECT count(*) FROM mandoline_state WHERE octet_length(state) > 9 << 20"
-    assert service.database.sql(sizes) == str(len(keys))
+    assert all(len(service.saved_state(key)) > 9 * MIB for key in keys)
+
+    service.until("the alarm", lambda: "--by size" in service.alarms().get("state_near_limit", ""))
+    largest = service.mandoline("hot", JOB, "--by", "size", "--most", str(len(keys)))["hot"]
+    assert sorted(row["key"] for row in largest if row["bytes"] > 9 * MIB) == keys, largest
+    for key in keys:
+        assert history.try_append(key, padding=1).status == 200
+    service.until("the alarm ends", lambda: "state_near_limit" not in service.alarms())
 
 
-CASES = [too_many_writers, large_states]
+def held_time(service: Service, history: History) -> None:
+    service.start_gate("a")
+    history.append("quick", "slow")
+    with ThreadPoolExecutor(1) as pool:
+        with service.database.saves_blocked():
+            written = pool.submit(history.append, "slow")
+            service.until("the save waits", service.database.has_blocked_save)
+            time.sleep(2)
+        written.result()
+
+    def is_listed_first() -> bool:
+        rows = service.mandoline("hot", JOB, "--by", "held-time")["hot"]
+        return bool(rows) and rows[0]["key"] == "slow" and rows[0]["held_seconds"] >= 2
+
+    service.until("the key with the longest wait", is_listed_first)
+
+
+CASES = [too_many_writers, large_states, held_time]

@@ -1,6 +1,7 @@
 """Unusual keys and rows, and the commands for a row."""
 
 import json
+import re
 from collections import Counter
 
 from clients import ask
@@ -51,8 +52,16 @@ def fatal_row(service: Service, history: History) -> None:
             service.until("two more crashes", lambda: (crashes() - before).total() >= 2)
             assert len(crashes() - before) == 1, (before, crashes())
         assert not history.seen["ann"] and service.database.state("ann") == "fatal"
+        keeper = (crashes() - before).popitem()[0]
+        assert keeper not in map(service.owner, OTHERS)
 
-        delete(service, history, "ann")
+        # The alarm has both commands, and names the key by its hash.
+        alarm = service.alarms()["keys_quarantined"]
+        commands = re.findall(r"mandoline (store delete \S+ @\w+|assignment release \S+ \S+)", alarm)
+        assert len(commands) == 2, alarm
+        for command in commands:
+            service.mandoline(*command.split())
+        history.forget("ann")
         history.until_appended("ann", *OTHERS)
         history.check()
 

@@ -2,10 +2,11 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
+use std::process::Output;
 use std::sync::Arc;
 
 use mandoline_tests::cluster::{Cluster, ProxyOptions, ProxyProcess};
-use mandoline_tests::command::command_of;
+use mandoline_tests::command::{command_of, text};
 use mandoline_tests::http::{ask, until_ready};
 use mandoline_tests::paths::{program, released_program};
 use mandoline_tests::ports::free_address;
@@ -94,6 +95,12 @@ fn paths(proxy: SocketAddr) -> impl Iterator<Item = String> {
 /// Enough for both gates to have some.
 const KEYS_PER_WRITER: usize = 30;
 
+fn upgrade_store(cluster: &Cluster, url: &str) -> Output {
+    let mut upgrade =
+        command_of(program(), &["store", "upgrade", "--assigners", &assigners(cluster)]);
+    upgrade.env("MANDOLINE_STORE", url).output().unwrap()
+}
+
 /// Starts two released gates, and updates them and the assigners under writes through proxies of
 /// both versions. Returns the gates, and each proxy with the number of its rounds.
 async fn update_under_writes(
@@ -103,7 +110,7 @@ async fn update_under_writes(
     let old = &*released_program();
     let new = program();
     let mut a = Gate::start(cluster, "a", store_url.clone(), old).await;
-    let mut b = Gate::start(cluster, "b", store_url, old).await;
+    let mut b = Gate::start(cluster, "b", store_url.clone(), old).await;
     cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
     let mut proxies = Vec::new();
     for (name, program) in [("old-proxy", old), ("new-proxy", new)] {
@@ -128,7 +135,15 @@ async fn update_under_writes(
     restart_node(cluster, 2, new).await;
     b.restart(cluster, old).await;
     a.restart(cluster, new).await;
+    if let Some(url) = &store_url {
+        let refusal = text(&upgrade_store(cluster, url).stderr);
+        assert!(refusal.contains("have not reported that they can use format 2"), "{refusal}");
+    }
     b.restart(cluster, new).await;
+    if let Some(url) = &store_url {
+        until("the upgrade", || upgrade_store(cluster, url).status.success().then_some(()));
+        b.restart(cluster, new).await;
+    }
 
     // After a return to the old package, the old `reload` meets the new gate.
     a.reload(cluster, old).await;

@@ -13,8 +13,8 @@ use mandoline_core::model::load::Load;
 use mandoline_core::model::name::TaskName;
 use mandoline_core::model::slice::Slice;
 use mandoline_core::model::spec::Ratio;
+use mandoline_core::model::store_report::StoreReport;
 use mandoline_core::model::task::{SessionId, Task, TaskPhase};
-use mandoline_core::model::work_report::StoreReport;
 use mandoline_proto::pb;
 use serde_json::{Value, json};
 

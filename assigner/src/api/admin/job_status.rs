@@ -98,6 +98,7 @@ pub(super) fn job_status(
         deleting: job.deleting,
         store_id: job.store.id().unwrap_or_default().to_owned(),
         never_had_store: job.store == JobStore::New,
+        database: job.database.as_ref().map(Into::into),
         spec: Some((&job.spec).into()),
         version: job.version,
         generation: Some(job.assignment.generation.into()),

@@ -170,7 +170,22 @@ pub(super) async fn set_store(
         return Err(Status::invalid_argument("store_id is too long for the id of a store"));
     }
     context.wait_for(Feature::JobStore, &CommandError::JobStoreUnsupported).await?;
-    apply_at_leader!(context, request, set_job_store, Command::SetStore { job, id })
+    let database = request.get_ref().database.map(TryInto::try_into).transpose()?;
+    apply_at_leader!(context, request, set_job_store, Command::SetStore { job, id, database })
+}
+
+/// Makes all tasks of a job poll their store for a while.
+pub(super) async fn wake_tasks(
+    context: &AdminContext,
+    request: Request<pb::WakeTasksRequest>,
+) -> Result<pb::WakeTasksReply, Status> {
+    let job = job_name(&request.get_ref().job)?;
+    at_leader!(context, request, wake_tasks, async {
+        context.consensus.state().job(&job)?;
+        context.leader.work.wake_tasks(&job);
+        Ok(pb::WakeTasksReply {})
+    })
+    .await
 }
 
 /// Returns the assignment of a job, in parts.

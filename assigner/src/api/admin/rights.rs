@@ -30,6 +30,7 @@ protected! {
     ListMovesRequest: self => Need::Call(&self.job),
     ListHotRequest: self => Need::Call(&self.job),
     ExplainKeyRequest: self => Need::Call(&self.job),
+    WakeTasksRequest: self => Need::Call(&self.job),
     MayRestartRequest: self => Need::Serve(&self.job),
     DrainTaskRequest: self => Need::Serve(&self.job),
     ApplyJobRequest: self => Need::Operate(self.spec.as_ref().map_or("", |spec| &spec.name)),

@@ -9,6 +9,7 @@ use mandoline_core::leader::machine::LeaderEvent;
 use mandoline_core::log::command::Command;
 use mandoline_core::log::state::{ApplyResult, ClusterState};
 use mandoline_core::model::generation::Generation;
+use mandoline_core::model::store_report::StoreOrders;
 use mandoline_core::model::work_report::WorkReport;
 use mandoline_core::session::{
     AttachedAction, AttachedSession, LeaderMessage, Refusal, RefusalCode, TaskMessage,
@@ -52,6 +53,8 @@ pub(super) struct SessionConnection {
     draining: Option<PendingProposal>,
     /// Cancelled when the task has to learn the callers of its job again.
     callers_replaced: CancellationToken,
+    /// The latest orders that a task with a store was sent.
+    store_orders: Option<StoreOrders>,
     /// If set, the connection sends its queued replies and then ends.
     ending: Option<DisconnectReason>,
 }
@@ -91,6 +94,7 @@ impl SessionConnection {
             reply_queue: VecDeque::new(),
             draining: None,
             callers_replaced: CancellationToken::new(),
+            store_orders: None,
             ending: None,
         })
     }
@@ -106,6 +110,7 @@ impl SessionConnection {
         let relay = self.session.relay().map(tracing::field::display);
         tracing::info!(job = %self.session.job(), session = %self.session.id(), relay, "Session attached");
         self.drive(AttachedSession::begin).await;
+        self.send_store_orders();
         if takes_callers {
             self.send_callers();
         }
@@ -159,7 +164,18 @@ impl SessionConnection {
             Err(error) => return self.warn(&error),
         };
         match work {
-            Some(Ok(work)) => self.record_work(work, matches!(message, TaskMessage::Leave { .. })),
+            Some(Ok(mut work)) => {
+                if let Some(status) = work.store_status.take() {
+                    let (job, session) = (self.session.job().clone(), self.session.id());
+                    // The leader needs to know whether the other tasks reach the database.
+                    if status.reach.is_failing() {
+                        self.context.leader.work.wake_tasks(&job);
+                    }
+                    self.send_to_leader(LeaderEvent::StoreReported { job, session, status }).await;
+                    self.send_store_orders();
+                }
+                self.record_work(work, matches!(message, TaskMessage::Leave { .. }));
+            }
             Some(Err(error)) => self.warn(&error),
             None => {}
         }
@@ -327,6 +343,21 @@ impl SessionConnection {
         }
         let callers = guard.job_callers(self.session.job());
         self.queue_reply(Reply::Callers(callers));
+    }
+
+    /// Sends a task with a store its orders, if they have changed.
+    fn send_store_orders(&mut self) {
+        let state = self.context.consensus.state();
+        let Some(job) = state.jobs.get(self.session.job()) else { return };
+        let task = job.assignment.tasks.get(&self.session.id());
+        if task.is_none_or(|task| task.info.abilities.state.store().is_none()) {
+            return;
+        }
+        let may_sleep = self.context.leader.work.may_sleep(self.session.job());
+        let orders = StoreOrders { database: job.database, may_sleep };
+        if self.store_orders.replace(orders) != Some(orders) {
+            self.queue_reply(Reply::StoreOrders((&orders).into()));
+        }
     }
 
     fn warn(&mut self, problem: &dyn std::fmt::Display) {

@@ -13,6 +13,7 @@ use mandoline_core::balance::plan::{Edit, Move, Plan, Reason};
 use mandoline_core::log::command::{Command, LogEntry};
 use mandoline_core::log::feature::Feature;
 use mandoline_core::log::state::{ClusterState, CommandReply};
+use mandoline_core::model::database_identity::DatabaseIdentity;
 use mandoline_core::model::generation::Generation;
 use mandoline_core::model::hand_off::{HandOffId, HandOffStep};
 use mandoline_core::model::key_hash::SliceKey;
@@ -230,8 +231,13 @@ fn snapshots_are_written_and_read_as_ever() {
     check_snapshot(&state, "snapshot-resume-within");
     state.apply(Command::EnableFeature { feature: Feature::JobStore }).unwrap();
     state.apply(Command::ApplyJob { spec: JobSpec::new(job("i")), if_version: None }).unwrap();
-    state.apply(Command::SetStore { job: job("h"), id: Some("4f2a".to_owned()) }).unwrap();
+    state
+        .apply(Command::SetStore { job: job("h"), id: Some("4f2a".to_owned()), database: None })
+        .unwrap();
     check_snapshot(&state, "snapshot-job-store");
+    let database = DatabaseIdentity { system: Some(7 << 60), oid: 5, timeline: Some(2) };
+    state.apply(Command::RecordDatabase { job: job("h"), database }).unwrap();
+    check_snapshot(&state, "snapshot-job-database");
 }
 
 /// Gives a task two sessions, and moves a slice from one to the other.

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::balance::fatal_rows::{CrashInLoad, FatalRows, RowVerdict};
 use crate::balance::quarantine::{
     CrashHistory, KEEPER_ABSENCE_MAX, Quarantine, QuarantineProposal, REMEMBERED,
 };
@@ -10,6 +11,7 @@ use crate::leader::machine::load_monitor::LoadMonitor;
 use crate::log::command::Command;
 use crate::log::state::Job;
 use crate::model::assignment::Assignment;
+use crate::model::key_hash::SliceKey;
 use crate::model::name::TaskName;
 use crate::model::slice::Slice;
 use crate::model::task::{SessionId, Task};
@@ -20,6 +22,9 @@ use crate::model::time::Time;
 pub(super) struct CrashTracker {
     /// The slices of crashed tasks.
     history: CrashHistory,
+    rows: FatalRows,
+    /// The loads that each ended server has left unanswered, until its crash is noted.
+    unanswered_loads: BTreeMap<SessionId, Vec<SliceKey>>,
     keepers: BTreeMap<TaskName, KeeperStatus>,
     /// The quarantined ranges, each with its keeper.
     ranges: Vec<(Slice, TaskName)>,
@@ -40,6 +45,8 @@ impl CrashTracker {
     pub(super) fn new(now: Time, assignment: &Assignment) -> Self {
         Self {
             history: CrashHistory::new(now, assignment),
+            rows: FatalRows::default(),
+            unanswered_loads: BTreeMap::new(),
             keepers: BTreeMap::new(),
             ranges: Vec::new(),
             survivors: BTreeSet::new(),
@@ -50,6 +57,7 @@ impl CrashTracker {
     /// Updates tasks and quarantines after a change of the job.
     pub(super) fn sync(&mut self, now: Time, job: &Job) {
         self.history.sync(now, &job.assignment);
+        self.unanswered_loads.retain(|session, _| job.assignment.tasks.contains_key(session));
         self.survivors.extend(self.history.forget_survivors(&job.assignment));
         let evidence = || job.quarantines.iter().flat_map(|quarantine| &quarantine.crashes);
         self.survivors.retain(|session| evidence().any(|crash| crash.session == *session));
@@ -84,6 +92,13 @@ impl CrashTracker {
         self.ranges = ranges;
     }
 
+    /// Records the keys that a task's server was loading when it ended.
+    pub(super) fn note_unanswered_loads(&mut self, session: SessionId, keys: Vec<SliceKey>) {
+        if !keys.is_empty() {
+            self.unanswered_loads.insert(session, keys);
+        }
+    }
+
     /// Records the slices of a task that crashed at `at`. Returns the command to quarantine ranges
     /// that seem to cause crashes. It must be proposed before the end of the session, and so before
     /// other tasks get the slices.
@@ -101,8 +116,16 @@ impl CrashTracker {
             return None;
         }
         self.history.note_crash(at, session, &job.assignment, job.spec.heartbeat);
-        let QuarantineProposal { slices, crashes } =
-            self.history.propose(now, job.spec.confine_after)?;
+        let keys = self.unanswered_loads.remove(&session).unwrap_or_default();
+        let crash = CrashInLoad { at, session, task: task.clone(), keys };
+        let min_crashes = job.spec.confine_after;
+        let QuarantineProposal { slices, crashes } = match self.rows.note_crash(crash, min_crashes)
+        {
+            RowVerdict::Fatal(proposal) => proposal,
+            // Another crash costs less than a quarantine of whole ranges.
+            RowVerdict::Suspect => return None,
+            RowVerdict::NoSuspect => self.history.propose(now, min_crashes)?,
+        };
         self.history.clear_evidence();
         let task = keeper_to_share(job).unwrap_or(task);
         Some(Command::Quarantine { job: job.spec.name.clone(), slices, task, crashes })

@@ -9,6 +9,7 @@ use crate::model::generation::Generation;
 use crate::model::hand_off::HandOffId;
 use crate::model::name::JobName;
 use crate::model::report::CheckedReport;
+use crate::model::store_report::StoreStatus;
 use crate::model::task::{Address, SessionId};
 
 /// An event for the leader.
@@ -91,6 +92,15 @@ pub enum LeaderEvent {
         session: SessionId,
         /// The result.
         report: HealthReport,
+    },
+    /// A task reported the status of its store, with a heartbeat or before it left.
+    StoreReported {
+        /// The job.
+        job: JobName,
+        /// The session.
+        session: SessionId,
+        /// The status.
+        status: StoreStatus,
     },
     /// A task has given up all its slices and left, because its server has died.
     Crashed {

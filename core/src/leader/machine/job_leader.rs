@@ -26,6 +26,7 @@ use crate::leader::machine::standby::Standby;
 use crate::leader::performance::PerformanceMonitor;
 use crate::leader::restart::{RestartDenied, Restarts};
 use crate::leader::returning_tasks::ReturningTasks;
+use crate::leader::store_outages::StoreOutages;
 use crate::log::command::Command;
 use crate::log::state::{ClusterState, Job};
 use crate::model::answers::TaskAnswers;
@@ -46,7 +47,8 @@ pub(super) struct JobLeader {
     margin: Margin,
     pub(super) failures: FailureDetector,
     pub(super) health: HealthTable,
-    /// When to judge the unhealthy tasks, while there are any.
+    store_outages: StoreOutages,
+    /// When to judge the tasks that are unhealthy or cut off from their store, while there are any.
     next_eviction: Option<Time>,
     crashes: CrashTracker,
     /// Tasks that crashed and are about to get their slices back.
@@ -79,6 +81,7 @@ impl JobLeader {
             margin,
             failures: FailureDetector::new(now, job, margin),
             health: HealthTable::default(),
+            store_outages: StoreOutages::default(),
             next_eviction: None,
             crashes: CrashTracker::new(now, assignment),
             returning: ReturningTasks::default(),
@@ -185,6 +188,7 @@ impl JobLeader {
         let assignment = &job.assignment;
         self.failures.sync(now, assignment, self.margin);
         self.health.sync(assignment);
+        self.store_outages.sync(assignment);
         self.crashes.sync(now, job);
         self.former_slices.sync(now, job);
         self.restarts.sync(now, job);

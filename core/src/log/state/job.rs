@@ -10,6 +10,7 @@ use crate::log::state::CommandError;
 use crate::log::state::job_store::JobStore;
 use crate::log::state::records::{MoveHistory, SpecHistory, SpecVersion};
 use crate::model::assignment::{Assignment, Replica, SliceAssignment};
+use crate::model::database_identity::DatabaseIdentity;
 use crate::model::delta::{Delta, TaskChange};
 use crate::model::generation::Generation;
 use crate::model::hand_off::Transit;
@@ -55,6 +56,8 @@ pub struct Job {
     pub deleting: bool,
     /// The store that its tasks need.
     pub store: JobStore,
+    /// The database that has that store, with the highest timeline that a task has seen.
+    pub database: Option<DatabaseIdentity>,
 }
 
 /// The totals of all plans since the job began.
@@ -93,6 +96,7 @@ impl Job {
             began: BTreeMap::new(),
             deleting: false,
             store: JobStore::None,
+            database: None,
         }
     }
 

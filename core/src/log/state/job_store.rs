@@ -1,10 +1,12 @@
 //! The store that a job has recorded.
 //!
 //! A task without that store would serve the saved keys as empty. The labels of the running tasks
-//! cannot prevent that after a full stop, so the job keeps the id of its first task's store.
+//! cannot prevent that after a full stop, so the job keeps the id of its first task's store. A copy
+//! of the database has that id too, so the job also keeps the identity of the database.
 
 use crate::log::feature::Feature;
 use crate::log::state::{Applied, ClusterState, CommandError, CommandReply, Job};
+use crate::model::database_identity::DatabaseIdentity;
 use crate::model::name::JobName;
 
 /// What a job knows about its store.
@@ -38,6 +40,11 @@ impl Job {
         }
     }
 
+    /// Returns the job's next record of its database, if a task that uses `seen` changes it.
+    pub(crate) fn database_after(&self, seen: DatabaseIdentity) -> Option<DatabaseIdentity> {
+        self.store.id().and_then(|_| seen.update(self.database))
+    }
+
     fn store_of_tasks(&self) -> Option<&str> {
         self.assignment.tasks.values().find_map(|task| task.info.abilities.state.store())
     }
@@ -45,7 +52,12 @@ impl Job {
 
 impl ClusterState {
     /// Sets or removes a job's store on behalf of an operator.
-    pub(super) fn set_store(&mut self, name: &JobName, id: Option<String>) -> Applied {
+    pub(super) fn set_store(
+        &mut self,
+        name: &JobName,
+        id: Option<String>,
+        database: Option<DatabaseIdentity>,
+    ) -> Applied {
         if !self.has(Feature::JobStore) {
             return Err(CommandError::JobStoreUnsupported);
         }
@@ -53,7 +65,15 @@ impl ClusterState {
         if job.store_of_tasks().is_some_and(|used| Some(used) != id.as_deref()) {
             return Err(CommandError::StoreInUse(name.clone()));
         }
+        job.database = database.filter(|_| id.is_some());
         job.store = id.map_or(JobStore::None, JobStore::Id);
+        Ok(CommandReply::Done.into())
+    }
+
+    /// Several tasks report the same database, so one that is no news changes nothing.
+    pub(super) fn record_database(&mut self, name: &JobName, seen: DatabaseIdentity) -> Applied {
+        let job = self.job_mut(name)?;
+        job.database = job.database_after(seen).or(job.database);
         Ok(CommandReply::Done.into())
     }
 }

@@ -3,7 +3,7 @@
 use mandoline_core::model::closest::{closest, suggestion};
 use mandoline_core::model::load::Load;
 use mandoline_core::model::slice::Slice;
-use mandoline_core::model::work_report::StoreReport;
+use mandoline_core::model::store_report::StoreReport;
 use mandoline_core::proxies::pause_flags::PauseId;
 use mandoline_proto::pb;
 

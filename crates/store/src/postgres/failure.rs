@@ -4,6 +4,7 @@ use std::error::Error as _;
 use std::io;
 use std::time::Duration;
 
+use mandoline_core::model::database_identity::WrongDatabase;
 use tokio_postgres::error::SqlState;
 
 use crate::error::Error;
@@ -17,6 +18,10 @@ pub(super) enum Failure {
     Timeout(Duration),
     /// The server has committed, but its synchronous standby may lack the commit.
     LocalCommit,
+    /// The server is not the job's, whatever it has answered.
+    WrongDatabase(WrongDatabase),
+    /// A pooler has passed the statement to a replica, or has changed its server since.
+    NoPrimary,
 }
 
 impl Failure {
@@ -24,7 +29,7 @@ impl Failure {
     pub(super) fn code(&self) -> Option<&SqlState> {
         match self {
             Self::Driver(error) => error.code(),
-            Self::Timeout(_) | Self::LocalCommit => None,
+            Self::Timeout(_) | Self::LocalCommit | Self::WrongDatabase(_) | Self::NoPrimary => None,
         }
     }
 }
@@ -57,6 +62,10 @@ impl From<Failure> for Error {
             Failure::LocalCommit => Self::Database(
                 "PostgreSQL has committed without its synchronous standby, because its wait was cancelled: bring the standby back".to_owned(),
             ),
+            Failure::WrongDatabase(why) => Self::WrongDatabase(why),
+            Failure::NoPrimary => Self::Database(
+                "the URL leads to a replica, or to several servers in turn: let it lead only to the primary".to_owned(),
+            ),
         }
     }
 }
@@ -84,6 +93,9 @@ fn describe(error: &tokio_postgres::Error) -> Error {
         SqlState::INVALID_CATALOG_NAME => "create the database, or correct the URL",
         SqlState::READ_ONLY_SQL_TRANSACTION => "give the URL of the primary server",
         SqlState::INSUFFICIENT_PRIVILEGE => "grant the user this permission",
+        SqlState::LOCK_NOT_AVAILABLE => {
+            "end the transactions that use the store's tables, such as a backup, and try again"
+        }
         SqlState::DISK_FULL => "make room on its disk",
         SqlState::TOO_MANY_CONNECTIONS => {
             "raise its limit, add a pooler, or add connection_limit=1 to the URL"

@@ -9,7 +9,10 @@ mod url;
 mod failure;
 mod cancel;
 mod connection;
+mod identity;
+mod hosts;
 mod pool;
+mod batch_sql;
 mod batches;
 mod grants;
 
@@ -17,26 +20,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use mandoline_core::model::database_identity::DatabaseIdentity;
+use mandoline_core::owner::row_layout::{RowContent, SaveVerdict};
 use mandoline_core::owner::stamp::Stamp;
-use mandoline_core::owner::store::Row;
 use tokio_postgres::types::{FromSql, Type};
 
 use crate::backend::{
-    Backend, DELETE_ROWS_MAX, DELETION_TIMEOUT, FORMAT, Incarnation, SAMPLE_AMONG,
-    SAMPLE_STATE_MAX_BYTES, read_stamp,
+    Backend, DELETE_ROWS_MAX, DELETION_TIMEOUT, Incarnation, LISTED_KEYS_MAX, Poll, SAMPLE_AMONG,
+    SAMPLE_STATE_MAX_BYTES,
 };
 use crate::error::Error;
-use crate::postgres::batches::{Batches, durably};
+use crate::format::{Format, KnownFormat};
+use crate::postgres::batch_sql::{DURABLY, binding_of, packed_columns};
+use crate::postgres::batches::{Batches, read_packed};
 use crate::postgres::connection::Parameter;
 use crate::postgres::failure::Failure;
 use crate::postgres::grants::{
     ACCESS, OTHERS_TABLES, REVOCATIONS, copy_grants_to, drop_default_grants,
 };
+use crate::postgres::identity::ORIGIN;
 use crate::postgres::pool::{Pool, TIMEOUT};
-use crate::row_statement::{BatchResult, Check, Claim, RowRequest, Save};
+use crate::row_statement::{BatchResult, Check, Claim, PackedRow, RowRequest, Save, read_stamp};
 
-/// The index serves only the deletion of empty rows. It has a column of its own, because an index
-/// that named `state` would have to be updated at each save.
+/// The tables of format 1. The index serves only the deletion of empty rows. It has a column of its
+/// own, because an index that named `state` would have to be updated at each save.
 const TABLES: &str = "
     CREATE TABLE mandoline_store (format integer NOT NULL, id text NOT NULL);
     CREATE TABLE mandoline_jobs (job text PRIMARY KEY, incarnation bytea NOT NULL);
@@ -51,86 +58,49 @@ const TABLES: &str = "
         PRIMARY KEY (job, key)
     );
     CREATE INDEX ON mandoline_state (job) WHERE is_empty;";
+/// Turns them into format 2. A patch is compressed already.
+const UPGRADE: &str = r"
+    LOCK mandoline_jobs IN EXCLUSIVE MODE;
+    ALTER TABLE mandoline_state ADD base bytea, ADD patch bytea;
+    ALTER TABLE mandoline_state ALTER patch SET STORAGE EXTERNAL;
+    UPDATE mandoline_jobs SET incarnation = incarnation || '\x02'::bytea;
+    UPDATE mandoline_store SET format = 2;";
+/// All statements of all tasks wait behind an upgrade that waits for its lock. This is long enough
+/// to make an automatic vacuum give way.
+const UPGRADE_LOCK_TIMEOUT: &str = "2s";
 
 /// The time for a statement that reads a whole table.
 const SLOW_TIMEOUT: Duration = Duration::from_secs(600);
 
-const REBIND: &str = concat!(
-    "INSERT INTO mandoline_jobs AS j VALUES ($1, $3)
-    ON CONFLICT (job) DO UPDATE SET incarnation = $3 WHERE j.incarnation = $2
-    RETURNING ",
-    durably!()
-);
-/// `FOR UPDATE` checks the conditions again for a row that a task has just saved.
-const DELETE_EMPTY_ROWS: &str = "
-    DELETE FROM mandoline_state WHERE job = $1 AND key = ANY (ARRAY (
-        SELECT key FROM mandoline_state
-        WHERE job = $1 AND is_empty AND used_at < now() - interval '1 day'
-        LIMIT $2 FOR UPDATE SKIP LOCKED
-    ))
-    RETURNING true";
-const SAMPLE: &str = "
-    SELECT state FROM (
-        SELECT state FROM mandoline_state
-        WHERE job = $1 AND octet_length(state) BETWEEN 1 AND $2 LIMIT $3
-    ) AS first ORDER BY random() LIMIT $4";
 const DELETIONS_COLUMNS: &str =
     "job text, key bytea, expires timestamptz NOT NULL, PRIMARY KEY (job, key)";
 const REQUEST_DELETION: &str = "
     INSERT INTO mandoline_deletions VALUES ($1, $2, now() + make_interval(secs => $3))
     ON CONFLICT (job, key) DO UPDATE SET expires = excluded.expires";
-/// The lock on the request makes this exclude its withdrawal.
-const DELETE: &str = concat!(
-    "WITH request AS (
-        SELECT FROM mandoline_deletions AS d JOIN mandoline_jobs USING (job)
-        WHERE job = $1 AND key = $2 AND expires > now() AND incarnation = substring($3 FOR 8)
-        FOR UPDATE OF d
-    ), deleted AS (
-        UPDATE mandoline_state SET stamp = $3, version = $3, state = '', used_at = now()
-        WHERE job = $1 AND key = $2 AND stamp <= $3 AND EXISTS (SELECT FROM request)
-        RETURNING true
-    )
-    DELETE FROM mandoline_deletions WHERE job = $1 AND key = $2 AND EXISTS (SELECT FROM deleted)
-    RETURNING ",
-    durably!()
-);
 const DEV_JOBS_COLUMNS: &str =
     "job text PRIMARY KEY, incarnation bytea NOT NULL, held_until timestamptz NOT NULL";
 const HOLD_FOR_DEV: &str = "
     INSERT INTO mandoline_dev_jobs AS d
     SELECT $1, $2, now() + make_interval(secs => $3) WHERE NOT EXISTS (
         SELECT FROM mandoline_jobs AS j LEFT JOIN mandoline_dev_jobs AS made USING (job)
-        WHERE job = $1 AND j.incarnation IS DISTINCT FROM made.incarnation
+        WHERE job = $1 AND substring(j.incarnation FOR 8) IS DISTINCT FROM made.incarnation
     )
     ON CONFLICT (job) DO UPDATE SET incarnation = $2, held_until = excluded.held_until
     WHERE d.incarnation = $2 OR d.held_until <= now()
     RETURNING true";
-/// The start of the server changes with each restart and each failover, also behind a pooler. The
-/// id changes if the tables are dropped and created again.
-macro_rules! epoch {
-    () => {
-        "(extract(epoch FROM pg_postmaster_start_time()) * 1e6)::bigint # hashtext(id)"
-    };
-}
-const POLL: &str = concat!(
-    "SELECT ",
-    epoch!(),
-    ", ARRAY (SELECT key FROM mandoline_deletions WHERE job = $1 AND expires > now())
-    FROM mandoline_store"
-);
-/// A store of 0.1.1 lacks that table until its first deletion. This also says whether it has come.
-const POLL_WITHOUT_DELETIONS: &str = concat!(
-    "SELECT ",
-    epoch!(),
-    ", EXISTS (
-        SELECT FROM pg_class AS wanted JOIN pg_class AS store USING (relnamespace)
-        WHERE wanted.oid = to_regclass('mandoline_deletions') AND store.oid = s.tableoid
-    ) FROM mandoline_store AS s"
-);
+const DELETIONS: &str =
+    "ARRAY (SELECT key FROM mandoline_deletions WHERE job = $1 AND expires > now())";
+/// A store of 0.1.1 lacks that table until its first deletion.
+const HAS_DELETIONS: &str = "EXISTS (
+    SELECT FROM pg_class AS wanted JOIN pg_class AS store USING (relnamespace)
+    WHERE wanted.oid = to_regclass('mandoline_deletions') AND store.oid = s.tableoid
+)";
 
 pub(crate) struct Postgres {
     pool: Arc<Pool>,
-    batches: Batches,
+    format: KnownFormat,
+    batches_in_one: Batches,
+    batches_in_two: Batches,
     has_deletions_table: AtomicBool,
 }
 
@@ -138,8 +108,20 @@ impl Postgres {
     /// Checks the URL, and does not connect yet.
     pub(crate) fn new(url: &str) -> Result<Self, Error> {
         let pool = Pool::new(url)?;
-        let batches = Batches::new(Arc::clone(&pool));
-        Ok(Self { pool, batches, has_deletions_table: AtomicBool::new(false) })
+        Ok(Self {
+            format: KnownFormat::default(),
+            batches_in_one: Batches::new(&pool, Format::One),
+            batches_in_two: Batches::new(&pool, Format::Two),
+            has_deletions_table: AtomicBool::new(false),
+            pool,
+        })
+    }
+
+    const fn batches(&self, format: Format) -> &Batches {
+        match format {
+            Format::One => &self.batches_in_one,
+            Format::Two => &self.batches_in_two,
+        }
     }
 
     async fn rows(
@@ -193,7 +175,19 @@ impl Backend for Postgres {
         false
     }
 
-    async fn identity(&self) -> Result<Option<(i32, String)>, Error> {
+    fn identity(&self) -> Option<DatabaseIdentity> {
+        self.pool.identity().newest()
+    }
+
+    fn expect_database(&self, recorded: DatabaseIdentity) {
+        self.pool.identity().expect(recorded);
+    }
+
+    fn unrecorded_database(&self) -> Option<DatabaseIdentity> {
+        self.pool.identity().unrecorded()
+    }
+
+    async fn format_and_id(&self) -> Result<Option<(i32, String)>, Error> {
         let Some(access) = self.row(ACCESS, &[]).await? else { return Ok(None) };
         match (column(&access, 0)?, column(&access, 1)?) {
             (true, _) => {}
@@ -215,7 +209,8 @@ impl Backend for Postgres {
             "DO $$ BEGIN
                 PERFORM pg_advisory_xact_lock(hashtext('mandoline_store'));
                 {TABLES}
-                INSERT INTO mandoline_store VALUES ({FORMAT}, gen_random_uuid());
+                INSERT INTO mandoline_store VALUES (1, gen_random_uuid());
+                {UPGRADE}
                 {}
             EXCEPTION WHEN duplicate_table THEN NULL;
             END $$",
@@ -224,6 +219,30 @@ impl Backend for Postgres {
         self.row(&create, &[]).await?;
         // An administrator who now grants the tables to the tasks' user has to find this one too.
         self.add_table("mandoline_deletions", DELETIONS_COLUMNS).await
+    }
+
+    async fn upgrade(&self) -> Result<(), Error> {
+        let upgrade = format!(
+            "DO $$ BEGIN
+                PERFORM pg_advisory_xact_lock(hashtext('mandoline_store'));
+                PERFORM set_config('lock_timeout', '{UPGRADE_LOCK_TIMEOUT}', true), {DURABLY};
+                IF (SELECT format FROM mandoline_store) = 1 THEN {UPGRADE} END IF;
+            END $$"
+        );
+        self.row(&upgrade, &[]).await.map(drop)
+    }
+
+    async fn set_id(&self, id: &str) -> Result<bool, Error> {
+        let query = format!(
+            "UPDATE mandoline_store SET id = $1 WHERE NOT EXISTS (SELECT FROM mandoline_jobs)
+            RETURNING {DURABLY}"
+        );
+        Ok(self.row(&query, &[(&id, Type::TEXT)]).await?.is_some())
+    }
+
+    async fn jobs(&self) -> Result<Vec<String>, Error> {
+        let rows = self.rows("SELECT job FROM mandoline_jobs ORDER BY job", &[]).await?;
+        rows.iter().map(|row| column(row, 0)).collect()
     }
 
     async fn binding(&self, job: &str) -> Result<Option<Vec<u8>>, Error> {
@@ -239,7 +258,14 @@ impl Backend for Postgres {
     ) -> Result<bool, Error> {
         let parameters: [Parameter<'_>; _] =
             [(&job, Type::TEXT), (&before, Type::BYTEA), (&&to[..], Type::BYTEA)];
-        Ok(self.row(REBIND, &parameters).await?.is_some())
+        let query = format!(
+            r"INSERT INTO mandoline_jobs AS j
+            SELECT $1, CASE format WHEN 1 THEN $3 ELSE $3 || '\x02'::bytea END FROM mandoline_store
+            ON CONFLICT (job) DO UPDATE SET incarnation = excluded.incarnation
+            WHERE j.incarnation = $2
+            RETURNING {DURABLY}"
+        );
+        Ok(self.row(&query, &parameters).await?.is_some())
     }
 
     async fn hold_for_dev(
@@ -261,52 +287,107 @@ impl Backend for Postgres {
         rows.first().map(|row| read_stamp(column(row, 0)?)).transpose()
     }
 
-    async fn prepare(&self) -> Result<(), Error> {
-        Ok(self.batches.prepare().await?)
+    async fn prepare(&self, format: Format) -> Result<(), Error> {
+        self.batches(format).prepare().await?;
+        self.format.set(format);
+        Ok(())
     }
 
-    async fn claim(&self, job: &str, batch: &[RowRequest<Claim>]) -> BatchResult<Option<Row>> {
-        self.batches.claim(job, batch).await
+    async fn claim(
+        &self,
+        job: &str,
+        batch: &[RowRequest<Claim>],
+    ) -> BatchResult<Option<PackedRow>> {
+        self.batches(self.format.current()).claim(job, batch).await
     }
 
-    async fn save(&self, job: &str, batch: &[RowRequest<Save>]) -> BatchResult<bool> {
-        self.batches.save(job, batch).await
+    async fn save(&self, job: &str, batch: &[RowRequest<Save>]) -> BatchResult<SaveVerdict> {
+        // If the format has fallen since a state was packed, its save has to fail.
+        let is_plain = batch.iter().all(|it| matches!(it.statement.content, RowContent::Plain(_)));
+        let format = if is_plain { self.format.current() } else { Format::Two };
+        self.batches(format).save(job, batch).await
     }
 
     async fn check(&self, job: &str, batch: &[RowRequest<Check>]) -> BatchResult<Stamp> {
-        self.batches.check(job, batch).await
+        self.batches(self.format.current()).check(job, batch).await
     }
 
-    async fn poll(&self, job: &str) -> Result<(i64, Vec<Vec<u8>>), Error> {
+    async fn poll(&self, job: &str) -> Result<Poll, Error> {
+        let poll = async |more: &str, parameters: &[Parameter<'_>]| {
+            let query = format!(
+                "SELECT tableoid::bigint, format, {more}, {ORIGIN} FROM mandoline_store AS s"
+            );
+            self.row(&query, parameters).await?.ok_or(Error::NoTables)
+        };
+        let read = |row: &tokio_postgres::Row, deletions| {
+            // The table's OID changes if the tables are created again or restored.
+            let epoch = column::<i64>(row, 3)? ^ column::<i64>(row, 0)?.rotate_left(32);
+            Ok(Poll { epoch, format: column(row, 1)?, deletions })
+        };
         if !self.has_deletions_table.load(Ordering::Relaxed) {
-            let row = self.row(POLL_WITHOUT_DELETIONS, &[]).await?.ok_or(Error::NoTables)?;
-            if !column::<bool>(&row, 1)? {
-                return Ok((column(&row, 0)?, Vec::new()));
+            let row = poll(HAS_DELETIONS, &[]).await?;
+            if !column::<bool>(&row, 2)? {
+                return read(&row, Vec::new());
             }
         }
-        let row = self.row(POLL, &[(&job, Type::TEXT)]).await;
+        let row = poll(DELETIONS, &[(&job, Type::TEXT)]).await;
         self.has_deletions_table.store(row.is_ok(), Ordering::Relaxed);
-        let row = row?.ok_or(Error::NoTables)?;
-        Ok((column(&row, 0)?, column(&row, 1)?))
+        let row = row?;
+        read(&row, column(&row, 2)?)
     }
 
+    async fn probe(&self, job: &str) -> Result<(), Error> {
+        let query = format!(
+            "UPDATE mandoline_jobs SET incarnation = incarnation WHERE job = $1
+            RETURNING {DURABLY}, {ORIGIN}"
+        );
+        self.row(&query, &[(&job, Type::TEXT)]).await.map(drop)
+    }
+
+    /// `FOR UPDATE` checks the conditions again for a row that a task has just saved. A row with a
+    /// base and no bytes is damaged, and must not come back as an empty one.
     async fn delete_empty_rows(&self, job: &str) -> Result<u64, Error> {
+        let query = format!(
+            "DELETE FROM mandoline_state WHERE job = $1 AND key = ANY (ARRAY (
+                SELECT key FROM mandoline_state
+                WHERE job = $1 AND is_empty AND {} AND used_at < now() - interval '1 day'
+                LIMIT $2 FOR UPDATE SKIP LOCKED
+            ))
+            RETURNING true",
+            self.format.current().choose("true", "base IS NULL")
+        );
         let parameters: [Parameter<'_>; _] =
             [(&job, Type::TEXT), (&i64::from(DELETE_ROWS_MAX), Type::INT8)];
-        Ok(self.rows(DELETE_EMPTY_ROWS, &parameters).await?.len() as u64)
+        Ok(self.rows(&query, &parameters).await?.len() as u64)
     }
 
-    async fn state(&self, job: &str, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        let query = "SELECT state FROM mandoline_state WHERE job = $1 AND key = $2";
-        let row = self.row(query, &[(&job, Type::TEXT), (&key, Type::BYTEA)]).await?;
-        row.map(|row| column(&row, 0)).transpose()
+    async fn read_row(&self, job: &str, key: &[u8]) -> Result<Option<PackedRow>, Error> {
+        let columns = packed_columns(self.format.current());
+        let query = format!("SELECT {columns} FROM mandoline_state WHERE job = $1 AND key = $2");
+        let row = self.row(&query, &[(&job, Type::TEXT), (&key, Type::BYTEA)]).await?;
+        row.as_ref().map(read_packed).transpose()
     }
 
-    async fn sample(&self, job: &str, count: u32) -> Result<Vec<Vec<u8>>, Error> {
+    async fn keys_from(&self, job: &str, first: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
+        let query =
+            "SELECT key FROM mandoline_state WHERE job = $1 AND key >= $2 ORDER BY key LIMIT $3";
+        let parameters: [Parameter<'_>; _] =
+            [(&job, Type::TEXT), (&first, Type::BYTEA), (&i64::from(LISTED_KEYS_MAX), Type::INT8)];
+        self.rows(query, &parameters).await?.iter().map(|row| column(row, 0)).collect()
+    }
+
+    async fn sample(&self, job: &str, count: u32) -> Result<Vec<PackedRow>, Error> {
+        let query = format!(
+            "SELECT * FROM (
+                SELECT {} FROM mandoline_state
+                WHERE job = $1 AND octet_length(state) BETWEEN 1 AND $2 LIMIT $3
+            ) AS first ORDER BY random() LIMIT $4",
+            packed_columns(self.format.current())
+        );
         let [bytes, among, count] = [SAMPLE_STATE_MAX_BYTES, SAMPLE_AMONG, count].map(i64::from);
         let parameters: [Parameter<'_>; _] =
             [(&job, Type::TEXT), (&bytes, Type::INT8), (&among, Type::INT8), (&count, Type::INT8)];
-        self.rows(SAMPLE, &parameters).await?.iter().map(|row| column(row, 0)).collect()
+        self.rows(&query, &parameters).await?.iter().map(read_packed).collect()
     }
 
     async fn revocations(&self) -> Result<Vec<String>, Error> {
@@ -332,11 +413,30 @@ impl Backend for Postgres {
         Ok(self.row(query, &[(&job, Type::TEXT), (&key, Type::BYTEA)]).await?.is_some())
     }
 
+    /// The lock on the request makes this exclude its withdrawal.
     async fn delete(&self, job: &str, key: &[u8], stamp: Stamp) -> Result<(), Error> {
+        let format = self.format.current();
+        let binding = binding_of(format, "$3");
+        let more_changes = format.choose("", ", base = NULL, patch = NULL");
+        let query = format!(
+            "WITH request AS (
+                SELECT FROM mandoline_deletions AS d JOIN mandoline_jobs USING (job)
+                WHERE job = $1 AND key = $2 AND expires > now() AND incarnation = {binding}
+                FOR UPDATE OF d
+            ), deleted AS (
+                UPDATE mandoline_state
+                SET stamp = $3, version = $3, state = '', used_at = now() {more_changes}
+                WHERE job = $1 AND key = $2 AND stamp <= $3 AND EXISTS (SELECT FROM request)
+                RETURNING true
+            )
+            DELETE FROM mandoline_deletions
+            WHERE job = $1 AND key = $2 AND EXISTS (SELECT FROM deleted)
+            RETURNING {DURABLY}"
+        );
         let stamp = &stamp.to_be_bytes()[..];
         let parameters: [Parameter<'_>; _] =
             [(&job, Type::TEXT), (&key, Type::BYTEA), (&stamp, Type::BYTEA)];
-        self.row(DELETE, &parameters).await.map(drop)
+        self.row(&query, &parameters).await.map(drop)
     }
 }
 

@@ -17,8 +17,10 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 
 use crate::error::Error;
-use crate::postgres::connection::{Connection, Hosts, Parameter};
+use crate::postgres::connection::{Connection, Parameter};
 use crate::postgres::failure::Failure;
+use crate::postgres::hosts::Hosts;
+use crate::postgres::identity::IdentityCheck;
 use crate::postgres::url::{UrlSettings, parse};
 
 /// The time for a place in the pool, and then for a statement. A request waits for twice as long,
@@ -88,8 +90,11 @@ impl Pool {
 
         let mut busy = BusyConnection { pool: Arc::clone(self), held: None };
         let (connection, _) = busy.held.insert((connection, place));
-        let Ok(result) = timeout(limit, run_with_retries(connection, statement, parameters)).await
-        else {
+        let run = async {
+            let rows = run_with_retries(connection, statement, parameters).await?;
+            self.identity().check_rows(connection, &rows).await.map(|()| rows)
+        };
+        let Ok(result) = timeout(limit, run).await else {
             // If the server has vanished, each idle connection would cost another timeout.
             lock(&self.idle).connections.clear();
             return Err(Failure::Timeout(limit));
@@ -105,6 +110,10 @@ impl Pool {
             self.put_back(connection);
         }
         result
+    }
+
+    pub(super) const fn identity(&self) -> &IdentityCheck {
+        &self.hosts.identity
     }
 
     fn take_idle(&self) -> Option<Connection> {

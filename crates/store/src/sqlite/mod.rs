@@ -1,30 +1,36 @@
 //! The store in an SQLite file, which the tasks of one host share.
 
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+mod file;
+mod rows;
+
 use std::sync::Arc;
 use std::time::Duration;
 
+use mandoline_core::model::database_identity::DatabaseIdentity;
+use mandoline_core::owner::row_layout::SaveVerdict;
 use mandoline_core::owner::stamp::Stamp;
-use mandoline_core::owner::store::Row;
-use rusqlite::{
-    Connection, ErrorCode, OpenFlags, OptionalExtension as _, TransactionBehavior, params,
-};
+use rusqlite::{Connection, ErrorCode, OptionalExtension as _, TransactionBehavior, params};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backend::{
-    Backend, DELETE_ROWS_MAX, DELETION_TIMEOUT, FORMAT, Incarnation, SAMPLE_AMONG,
-    SAMPLE_STATE_MAX_BYTES, read_stamp,
+    Backend, DELETE_ROWS_MAX, DELETION_TIMEOUT, Incarnation, LISTED_KEYS_MAX, Poll, SAMPLE_AMONG,
+    SAMPLE_STATE_MAX_BYTES,
 };
 use crate::error::Error;
-use crate::row_statement::{BatchError, BatchResult, Check, Claim, RowOutcome, RowRequest, Save};
+use crate::format::Format;
+use crate::row_statement::{
+    BatchError, BatchResult, Check, Claim, PackedRow, RowOutcome, RowRequest, Save, read_stamp,
+};
+use crate::sqlite::file::{LOCK_TIMEOUT, OpenFile};
+use crate::sqlite::rows::{JobRows, read_packed};
 
-/// How long a statement waits for its turn, in this process and then for the file's lock.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Another process that switches the file to a write-ahead log needs about this long.
 const SWITCH_RETRY_EVERY: Duration = Duration::from_millis(10);
+
+const READ: TransactionBehavior = TransactionBehavior::Deferred;
+const WRITE: TransactionBehavior = TransactionBehavior::Immediate;
 
 const TABLES: &str = "
     CREATE TABLE IF NOT EXISTS mandoline_store (format INTEGER NOT NULL, id TEXT NOT NULL);
@@ -36,29 +42,22 @@ const TABLES: &str = "
         version BLOB NOT NULL DEFAULT (zeroblob(24)),
         state BLOB NOT NULL DEFAULT x'',
         used_at INTEGER NOT NULL DEFAULT (unixepoch()),
+        base BLOB,
+        patch BLOB,
         PRIMARY KEY (job, key)
     );";
 const IDENTITY: &str = "
-    INSERT INTO mandoline_store SELECT ?1, lower(hex(randomblob(16)))
+    INSERT INTO mandoline_store SELECT 2, lower(hex(randomblob(16)))
     WHERE NOT EXISTS (SELECT 1 FROM mandoline_store)";
+const UPGRADE: &str = "
+    ALTER TABLE mandoline_state ADD COLUMN base BLOB;
+    ALTER TABLE mandoline_state ADD COLUMN patch BLOB;
+    UPDATE mandoline_jobs SET incarnation = unhex(hex(incarnation) || '02');
+    UPDATE mandoline_store SET format = 2;";
 const REBIND: &str = "
-    INSERT INTO mandoline_jobs VALUES (?1, ?3)
-    ON CONFLICT (job) DO UPDATE SET incarnation = ?3 WHERE incarnation = ?2";
-const CLAIM: &str = "
-    INSERT INTO mandoline_state (job, key, stamp)
-    SELECT job, ?2, ?3 FROM mandoline_jobs WHERE job = ?1 AND incarnation = substr(?3, 1, 8)
-    ON CONFLICT (job, key) DO UPDATE SET stamp = ?3, used_at = unixepoch() WHERE stamp <= ?3
-    RETURNING version, state";
-const SIZE: &str = "SELECT length(state) FROM mandoline_state WHERE job = ?1 AND key = ?2";
-const VERSION: &str = "SELECT version FROM mandoline_state WHERE job = ?1 AND key = ?2";
-const SAVE: &str = "
-    UPDATE mandoline_state SET stamp = ?3, version = ?3, state = ?4, used_at = unixepoch()
-    WHERE job = ?1 AND key = ?2 AND stamp <= ?3";
-const DELETE_EMPTY_ROWS: &str = "
-    DELETE FROM mandoline_state WHERE rowid IN (
-        SELECT rowid FROM mandoline_state
-        WHERE job = ?1 AND length(state) = 0 AND used_at < unixepoch('now', '-1 day') LIMIT ?2
-    )";
+    INSERT INTO mandoline_jobs
+    SELECT ?1, unhex(hex(?3) || iif(format = 1, '', '02')) FROM mandoline_store WHERE true
+    ON CONFLICT (job) DO UPDATE SET incarnation = excluded.incarnation WHERE incarnation = ?2";
 const DELETIONS_TABLE: &str = "
     CREATE TABLE IF NOT EXISTS mandoline_deletions (
         job TEXT NOT NULL, key BLOB NOT NULL, expires INTEGER NOT NULL, PRIMARY KEY (job, key)
@@ -66,29 +65,9 @@ const DELETIONS_TABLE: &str = "
 const REQUEST_DELETION: &str =
     "INSERT OR REPLACE INTO mandoline_deletions VALUES (?1, ?2, unixepoch() + ?3)";
 const WITHDRAW_DELETION: &str = "DELETE FROM mandoline_deletions WHERE job = ?1 AND key = ?2";
-const DELETE: &str = "
-    UPDATE mandoline_state SET stamp = ?3, version = ?3, state = x'', used_at = unixepoch()
-    WHERE job = ?1 AND key = ?2 AND stamp <= ?3 AND EXISTS (
-        SELECT 1 FROM mandoline_deletions AS d JOIN mandoline_jobs USING (job)
-        WHERE d.job = ?1 AND d.key = ?2 AND expires > unixepoch() AND incarnation = substr(?3, 1, 8)
-    )";
 
 /// One connection is enough, because SQLite has one writer at a time.
 pub(crate) struct Sqlite(Arc<Mutex<OpenFile>>);
-
-struct OpenFile {
-    connection: Connection,
-    /// The database, its write-ahead log, and the log's index. There are none while the store is
-    /// being set up, because the last two come and go until this connection has read the log.
-    files: Vec<WatchedFile>,
-}
-
-/// SQLite goes on committing to a file that was deleted or replaced, and all of that is then lost.
-struct WatchedFile {
-    path: PathBuf,
-    /// The device and the inode, from when the file was first seen.
-    identity: Option<(u64, u64)>,
-}
 
 impl Sqlite {
     pub(crate) async fn open(path: &str, may_create: bool) -> Result<Self, Error> {
@@ -120,21 +99,36 @@ impl Sqlite {
         &self,
         run: impl FnOnce(&Connection) -> rusqlite::Result<R> + Send + 'static,
     ) -> Result<R, Error> {
-        self.read(|connection| in_transaction(connection, run)).await
+        self.read(|connection| in_transaction(connection, WRITE, run)).await
     }
 
-    /// Runs a statement for each key of a batch, in one transaction.
-    async fn write_batch<S: Clone + Send + 'static, T: Send + 'static>(
+    /// Runs statements about a job's rows in one transaction, in the format that the tables have.
+    async fn with_rows<R: Send + 'static>(
         &self,
         job: &str,
-        batch: &[RowRequest<S>],
-        run: fn(&Connection, &str, &RowRequest<S>) -> rusqlite::Result<RowOutcome<T>>,
-    ) -> BatchResult<T> {
+        behavior: TransactionBehavior,
+        run: impl FnOnce(&JobRows<'_>) -> rusqlite::Result<R> + Send + 'static,
+    ) -> Result<R, BatchError> {
         let job = job.to_owned();
+        let run = move |db: &Connection| match format_number(db)?.try_into() {
+            Ok(format) => run(&JobRows { db, format, job: &job }).map(Ok),
+            Err(newer) => Ok(Err(BatchError::Database(newer))),
+        };
+        let result = self.with_connection(move |db| in_transaction(db, behavior, run)).await;
+        result.map_err(BatchError::Database)?.map_err(batch_failure)?
+    }
+
+    /// Runs a statement for each key of a batch.
+    async fn run_batch<S: Clone + Send + 'static, T: Send + 'static>(
+        &self,
+        job: &str,
+        behavior: TransactionBehavior,
+        batch: &[RowRequest<S>],
+        run: fn(&JobRows<'_>, &RowRequest<S>) -> rusqlite::Result<RowOutcome<T>>,
+    ) -> BatchResult<T> {
         let batch = batch.to_vec();
-        let run_all = move |db: &Connection| batch.iter().map(|it| run(db, &job, it)).collect();
-        let result = self.with_connection(|connection| in_transaction(connection, run_all)).await;
-        result.map_err(BatchError::Database)?.map_err(batch_failure)
+        self.with_rows(job, behavior, move |rows| batch.iter().map(|it| run(rows, it)).collect())
+            .await
     }
 
     /// The switch asks for the write lock while it holds a read lock. If another connection has the
@@ -159,7 +153,18 @@ impl Backend for Sqlite {
         true
     }
 
-    async fn identity(&self) -> Result<Option<(i32, String)>, Error> {
+    /// A file is watched by its inode instead, for as long as a task has it open.
+    fn identity(&self) -> Option<DatabaseIdentity> {
+        None
+    }
+
+    fn expect_database(&self, _: DatabaseIdentity) {}
+
+    fn unrecorded_database(&self) -> Option<DatabaseIdentity> {
+        None
+    }
+
+    async fn format_and_id(&self) -> Result<Option<(i32, String)>, Error> {
         self.read(|db| {
             if !db.table_exists(None, "mandoline_store")? {
                 return Ok(None);
@@ -173,9 +178,25 @@ impl Backend for Sqlite {
     async fn create_tables(&self) -> Result<(), Error> {
         // With a write-ahead log, a commit needs one sync, and readers do not block it.
         self.switch_to_wal().await?;
-        self.write(|db| db.execute_batch(TABLES).and_then(|()| db.execute(IDENTITY, [FORMAT])))
-            .await?;
+        self.write(|db| db.execute_batch(TABLES).and_then(|()| db.execute(IDENTITY, []))).await?;
         Ok(())
+    }
+
+    async fn upgrade(&self) -> Result<(), Error> {
+        self.write(|db| if format_number(db)? == 1 { db.execute_batch(UPGRADE) } else { Ok(()) })
+            .await
+    }
+
+    async fn set_id(&self, id: &str) -> Result<bool, Error> {
+        let query =
+            "UPDATE mandoline_store SET id = ?1 WHERE NOT EXISTS (SELECT 1 FROM mandoline_jobs)";
+        let id = id.to_owned();
+        Ok(self.write(move |db| db.execute(query, [id])).await? == 1)
+    }
+
+    async fn jobs(&self) -> Result<Vec<String>, Error> {
+        let query = "SELECT job FROM mandoline_jobs ORDER BY job";
+        self.read(|db| db.prepare(query)?.query_map([], |row| row.get(0))?.collect()).await
     }
 
     async fn binding(&self, job: &str) -> Result<Option<Vec<u8>>, Error> {
@@ -207,60 +228,94 @@ impl Backend for Sqlite {
         stamp.as_deref().map(read_stamp).transpose()
     }
 
-    async fn prepare(&self) -> Result<(), Error> {
+    async fn prepare(&self, _: Format) -> Result<(), Error> {
         self.0.lock().await.watch_files();
         Ok(())
     }
 
-    async fn claim(&self, job: &str, batch: &[RowRequest<Claim>]) -> BatchResult<Option<Row>> {
-        self.write_batch(job, batch, claim_row).await
+    async fn claim(
+        &self,
+        job: &str,
+        batch: &[RowRequest<Claim>],
+    ) -> BatchResult<Option<PackedRow>> {
+        self.run_batch(job, WRITE, batch, |rows, request| rows.claim(request)).await
     }
 
-    async fn save(&self, job: &str, batch: &[RowRequest<Save>]) -> BatchResult<bool> {
-        self.write_batch(job, batch, save_row).await
+    async fn save(&self, job: &str, batch: &[RowRequest<Save>]) -> BatchResult<SaveVerdict> {
+        self.run_batch(job, WRITE, batch, |rows, request| rows.save(request)).await
     }
 
     async fn check(&self, job: &str, batch: &[RowRequest<Check>]) -> BatchResult<Stamp> {
-        let job = job.to_owned();
-        let batch = batch.to_vec();
-        let check_all = move |db: &mut Connection| -> rusqlite::Result<_> {
-            batch.iter().map(|it| check_row(db, &job, it)).collect()
-        };
-        self.with_connection(check_all).await.map_err(BatchError::Database)?.map_err(batch_failure)
+        self.run_batch(job, READ, batch, |rows, request| rows.check(request)).await
     }
 
     /// A file has no failover, and its tasks end with its host. So its epoch never changes.
-    async fn poll(&self, job: &str) -> Result<(i64, Vec<Vec<u8>>), Error> {
+    async fn poll(&self, job: &str) -> Result<Poll, Error> {
         let query = "SELECT key FROM mandoline_deletions WHERE job = ?1 AND expires > unixepoch()";
         let job = job.to_owned();
-        let keys = self.read(move |db| match has_deletions_table(db)? {
-            true => db.prepare(query)?.query_map([job], |row| row.get(0))?.collect(),
-            false => Ok(Vec::new()),
-        });
-        Ok((0, keys.await?))
+        self.read(move |db| {
+            let deletions = match has_deletions_table(db)? {
+                true => db.prepare(query)?.query_map([job], |row| row.get(0))?.collect(),
+                false => Ok(Vec::new()),
+            };
+            Ok(Poll { epoch: 0, format: format_number(db)?, deletions: deletions? })
+        })
+        .await
+    }
+
+    async fn probe(&self, job: &str) -> Result<(), Error> {
+        let query = "UPDATE mandoline_jobs SET incarnation = incarnation WHERE job = ?1";
+        let job = job.to_owned();
+        self.write(move |db| db.execute(query, [job]).map(drop)).await
     }
 
     async fn delete_empty_rows(&self, job: &str) -> Result<u64, Error> {
-        let values = (job.to_owned(), DELETE_ROWS_MAX);
-        Ok(self.write(move |db| db.execute(DELETE_EMPTY_ROWS, values)).await? as u64)
+        let deleted = self.with_rows(job, WRITE, |JobRows { db, format, job }| {
+            let query = format!(
+                "DELETE FROM mandoline_state WHERE rowid IN (
+                    SELECT rowid FROM mandoline_state WHERE job = ?1 AND length(state) = 0
+                    AND {} AND used_at < unixepoch('now', '-1 day') LIMIT ?2
+                )",
+                format.choose("true", "base IS NULL")
+            );
+            db.execute(&query, (job, DELETE_ROWS_MAX))
+        });
+        Ok(deleted.await? as u64)
     }
 
-    async fn state(&self, job: &str, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        let query = "SELECT state FROM mandoline_state WHERE job = ?1 AND key = ?2";
-        let values = (job.to_owned(), key.to_vec());
-        self.read(move |db| db.query_row(query, values, |row| row.get(0)).optional()).await
+    async fn read_row(&self, job: &str, key: &[u8]) -> Result<Option<PackedRow>, Error> {
+        let key = key.to_vec();
+        let row = self.with_rows(job, READ, move |rows| {
+            let columns = rows.columns();
+            let query =
+                format!("SELECT {columns} FROM mandoline_state WHERE job = ?1 AND key = ?2");
+            rows.db.query_row(&query, (rows.job, key), read_packed).optional()
+        });
+        row.await?.transpose()
     }
 
-    async fn sample(&self, job: &str, count: u32) -> Result<Vec<Vec<u8>>, Error> {
-        let query = "
-            SELECT state FROM mandoline_state WHERE job = ?1 AND key IN (
-                SELECT key FROM (
-                    SELECT key FROM mandoline_state
-                    WHERE job = ?1 AND length(state) BETWEEN 1 AND ?2 LIMIT ?3
-                ) ORDER BY random() LIMIT ?4
-            )";
-        let values = (job.to_owned(), SAMPLE_STATE_MAX_BYTES, SAMPLE_AMONG, count);
+    async fn keys_from(&self, job: &str, first: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
+        let query =
+            "SELECT key FROM mandoline_state WHERE job = ?1 AND key >= ?2 ORDER BY key LIMIT ?3";
+        let values = (job.to_owned(), first.to_vec(), LISTED_KEYS_MAX);
         self.read(move |db| db.prepare(query)?.query_map(values, |row| row.get(0))?.collect()).await
+    }
+
+    async fn sample(&self, job: &str, count: u32) -> Result<Vec<PackedRow>, Error> {
+        let rows = self.with_rows(job, READ, move |rows| {
+            let query = format!(
+                "SELECT {} FROM mandoline_state WHERE job = ?1 AND key IN (
+                    SELECT key FROM (
+                        SELECT key FROM mandoline_state
+                        WHERE job = ?1 AND length(state) BETWEEN 1 AND ?2 LIMIT ?3
+                    ) ORDER BY random() LIMIT ?4
+                )",
+                rows.columns()
+            );
+            let values = (rows.job, SAMPLE_STATE_MAX_BYTES, SAMPLE_AMONG, count);
+            rows.db.prepare(&query)?.query_map(values, read_packed)?.collect()
+        });
+        rows.await?
     }
 
     async fn revocations(&self) -> Result<Vec<String>, Error> {
@@ -289,122 +344,46 @@ impl Backend for Sqlite {
     }
 
     async fn delete(&self, job: &str, key: &[u8], stamp: Stamp) -> Result<(), Error> {
-        let job = job.to_owned();
         let key = key.to_vec();
-        self.write(move |db| {
-            if db.execute(DELETE, params![job, key, stamp.to_be_bytes()])? == 1 {
+        let deleted = self.with_rows(job, WRITE, move |JobRows { db, format, job }| {
+            let query = format!(
+                "UPDATE mandoline_state
+                SET stamp = ?3, version = ?3, state = x'', used_at = unixepoch() {}
+                WHERE job = ?1 AND key = ?2 AND stamp <= ?3 AND EXISTS (
+                    SELECT 1 FROM mandoline_deletions AS d JOIN mandoline_jobs USING (job)
+                    WHERE d.job = ?1 AND d.key = ?2 AND expires > unixepoch()
+                    AND substr(incarnation, 1, 8) = substr(?3, 1, 8)
+                )",
+                format.choose("", ", base = NULL, patch = NULL")
+            );
+            if db.execute(&query, params![job, key, stamp.to_be_bytes()])? == 1 {
                 db.execute(WITHDRAW_DELETION, params![job, key])?;
             }
             Ok(())
-        })
-        .await
+        });
+        Ok(deleted.await?)
     }
-}
-
-impl OpenFile {
-    fn open(path: &Path, may_create: bool) -> rusqlite::Result<Self> {
-        let mut flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        flags.set(OpenFlags::SQLITE_OPEN_CREATE, may_create);
-        let connection = Connection::open_with_flags(path, flags)?;
-        connection.busy_timeout(LOCK_TIMEOUT)?;
-        connection.pragma_update(None, "synchronous", "full")?;
-        // On macOS, a plain sync leaves the data in the disk's cache.
-        connection.pragma_update(None, "fullfsync", true)?;
-        Ok(Self { connection, files: Vec::new() })
-    }
-
-    fn watch_files(&mut self) {
-        // SQLite follows symbolic links, and puts the log beside their target.
-        let Some(database) = self.connection.path() else { return };
-        let paths = ["", "-wal", "-shm"].map(|suffix| PathBuf::from(format!("{database}{suffix}")));
-        self.files = paths.map(WatchedFile::new).into();
-    }
-
-    /// Checks the files before, so that nothing goes into the log of another database, and
-    /// afterwards, so that a result counts only if it is in the right one.
-    fn run<R>(&mut self, run: impl FnOnce(&mut Connection) -> R) -> Result<R, Error> {
-        self.files.iter_mut().try_for_each(WatchedFile::check)?;
-        let result = run(&mut self.connection);
-        self.files.iter_mut().try_for_each(WatchedFile::check)?;
-        Ok(result)
-    }
-}
-
-impl WatchedFile {
-    fn new(path: PathBuf) -> Self {
-        Self { identity: file_identity(&path), path }
-    }
-
-    fn check(&mut self) -> Result<(), Error> {
-        let current = file_identity(&self.path);
-        self.identity = self.identity.or(current);
-        if self.identity == current {
-            return Ok(());
-        }
-        Err(Error::Database(format!(
-            "the SQLite file {} was deleted or replaced while this task used it: move it back, or restart all tasks to go on with the files that are there now",
-            self.path.display()
-        )))
-    }
-}
-
-fn file_identity(path: &Path) -> Option<(u64, u64)> {
-    path.metadata().ok().map(|it| (it.dev(), it.ino()))
 }
 
 /// Without a transaction, a statement that returns rows commits when it is dropped, and a failure
 /// of that commit would go unnoticed.
 fn in_transaction<R>(
     connection: &mut Connection,
+    behavior: TransactionBehavior,
     run: impl FnOnce(&Connection) -> rusqlite::Result<R>,
 ) -> rusqlite::Result<R> {
-    let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+    let transaction = connection.transaction_with_behavior(behavior)?;
     let result = run(&transaction)?;
     transaction.commit().map(|()| result)
+}
+
+fn format_number(db: &Connection) -> rusqlite::Result<i32> {
+    db.query_row("SELECT format FROM mandoline_store", [], |row| row.get(0))
 }
 
 /// `table_exists` would miss a table that another process has just created.
 fn has_deletions_table(db: &Connection) -> rusqlite::Result<bool> {
     db.prepare("SELECT 1 FROM sqlite_schema WHERE name = 'mandoline_deletions'")?.exists([])
-}
-
-fn claim_row(
-    db: &Connection,
-    job: &str,
-    request: &RowRequest<Claim>,
-) -> rusqlite::Result<RowOutcome<Option<Row>>> {
-    let key = &request.key[..];
-    let size: Option<u32> = db.prepare(SIZE)?.query_row((job, key), |row| row.get(0)).optional()?;
-    if let Some(size) = size.map(|it| it as usize).filter(|it| *it > request.room_bytes()) {
-        return Ok(RowOutcome::Larger(size));
-    }
-
-    let values = (job, key, request.statement.0.to_be_bytes());
-    let row: Option<(Vec<u8>, Vec<u8>)> =
-        db.prepare(CLAIM)?.query_row(values, |row| row.try_into()).optional()?;
-    let row =
-        row.map(|(version, state)| Ok(Row { version: read_stamp(&version)?, state: state.into() }));
-    Ok(RowOutcome::Done(row.transpose()))
-}
-
-fn save_row(
-    db: &Connection,
-    job: &str,
-    request: &RowRequest<Save>,
-) -> rusqlite::Result<RowOutcome<bool>> {
-    let Save { stamp, state } = &request.statement;
-    let values = (job, &request.key[..], stamp.to_be_bytes(), &state[..]);
-    Ok(RowOutcome::Done(Ok(db.prepare(SAVE)?.execute(values)? == 1)))
-}
-
-fn check_row(
-    db: &Connection,
-    job: &str,
-    request: &RowRequest<Check>,
-) -> rusqlite::Result<RowOutcome<Stamp>> {
-    let version: Option<Vec<u8>> =
-        db.prepare(VERSION)?.query_row((job, &request.key[..]), |row| row.get(0)).optional()?;
-    Ok(RowOutcome::Done(version.as_deref().map_or(Ok(Stamp::ZERO), read_stamp)))
 }
 
 fn batch_failure(error: rusqlite::Error) -> BatchError {

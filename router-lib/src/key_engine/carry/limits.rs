@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::owner::store::STATE_MAX_BYTES;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
-use crate::key_engine::application::STATE_MAX_BYTES;
 use crate::key_engine::loaded_keys::ExportedState;
 
 /// The time after which an application gets no further call of a batch.

@@ -44,6 +44,7 @@ use crate::key_engine::carry::restore::restore_copies;
 use crate::key_engine::carry::send::Sender;
 use crate::key_engine::carry::snapshot::take_snapshots;
 use crate::key_engine::loaded_keys::LoadedKeys;
+use crate::key_engine::saver::Saver;
 use crate::slicelet::Builder;
 
 pub use crate::key_engine::carry::group::PeerGroup;
@@ -79,7 +80,11 @@ pub struct Carrier {
 }
 
 impl Carrier {
-    pub(super) fn new(keys: &Arc<LoadedKeys>, config: CarryConfig) -> Self {
+    pub(super) fn new(
+        keys: &Arc<LoadedKeys>,
+        saver: Option<Arc<Saver>>,
+        config: CarryConfig,
+    ) -> Self {
         let CarryConfig { job, connector, has_tls, group, time_per_key, store } = config;
         let transport = if has_tls { PeerTransport::Tls } else { PeerTransport::Plain };
         let state = store.map_or(TaskState::Carried(transport), |store| TaskState::Stored {
@@ -88,7 +93,7 @@ impl Carrier {
         });
         let peers = Arc::new(Peers::new(job, Arc::clone(&keys.status), connector));
         let outbox = Outbox::new(Arc::clone(&peers), group.clone());
-        let receiver = Arc::new(Receiver::new(Arc::clone(keys), Arc::clone(&peers)));
+        let receiver = Arc::new(Receiver::new(Arc::clone(keys), saver, Arc::clone(&peers)));
         let member = group.join(Member { receiver, exports: outbox.exports.clone() });
         let speed = MoveSpeed::assuming(time_per_key);
         let sender = Arc::new(Sender::new(Arc::clone(keys), Arc::clone(&peers), outbox, speed));

@@ -22,6 +22,7 @@ use crate::key_engine::carry::limits::{BatchMeter, BatchSize, MemoryBudget};
 use crate::key_engine::carry::peers::{Move, Peers};
 use crate::key_engine::carry::pull::pull;
 use crate::key_engine::loaded_keys::{ExportedState, KeyUse, LoadedKeys};
+use crate::key_engine::saver::Saver;
 
 /// The memory for batches on their way to the application: three of the largest.
 const BATCHES_MAX_BYTES: usize = 64 << 20;
@@ -32,6 +33,7 @@ pub(super) const NO_SUCH_MOVE: &str = "it knows of no such move";
 /// The receiver of other tasks' keys.
 pub(super) struct Receiver {
     keys: Arc<LoadedKeys>,
+    saver: Option<Arc<Saver>>,
     peers: Arc<Peers>,
     /// The engine's runtime. Offers come from other threads, which imports must not hold up.
     runtime: OnceLock<Handle>,
@@ -55,10 +57,11 @@ struct Imports {
 }
 
 impl Receiver {
-    pub(super) fn new(keys: Arc<LoadedKeys>, peers: Arc<Peers>) -> Self {
+    pub(super) fn new(keys: Arc<LoadedKeys>, saver: Option<Arc<Saver>>, peers: Arc<Peers>) -> Self {
         let budget = MemoryBudget::new(BATCHES_MAX_BYTES);
         Self {
             keys,
+            saver,
             peers,
             runtime: OnceLock::new(),
             budget,
@@ -131,6 +134,11 @@ impl Receiver {
             BatchSource::Local(batch) => batch,
         };
 
+        // The owner still serves the reads of these keys. A task that cannot claim them would not.
+        if let Some(saver) = self.saver.as_ref().filter(|_| keys.iter().any(|it| it.is_unflushed)) {
+            saver.probe().await.map_err(|why| format!("it cannot use the store either: {why}"))?;
+        }
+
         let mut imports = Imports::default();
         let mut meter = BatchMeter::start(BatchSize::FULL);
         loop {
@@ -164,28 +172,29 @@ impl Receiver {
         carried: CarriedKey,
         hand_off: &Move,
     ) -> Result<Option<NamedKey>, String> {
-        let CarriedKey { hash, text, state, version } = carried;
+        let CarriedKey { hash, text, state, version, is_unflushed } = carried;
         let key = NamedKey { hash, text };
-        let key_use = timeout(CALL_TIMEOUT, self.stage(&key, hand_off)).await;
-        let key_use =
-            match key_use.map_err(|_| "the server has yet to answer a call for the key")? {
-                Some(key_use) => key_use,
-                // The store has this state, so the key can be loaded at its next request.
-                None if version.is_some() && self.keys.has_store() => return Ok(None),
-                None => return Err(format!("the server is full: raise {}", self.keys.limit_name)),
-            };
+        let key_use = timeout(CALL_TIMEOUT, self.stage(&key, hand_off, is_unflushed)).await;
+        let key_use = match key_use
+            .map_err(|_| "the server has yet to answer a call for the key")?
+        {
+            Some(key_use) => key_use,
+            // The store has this state, so the key can be loaded at its next request.
+            None if version.is_some() && !is_unflushed && self.keys.has_store() => return Ok(None),
+            None => return Err(format!("the server is full: raise {}", self.keys.limit_name)),
+        };
 
         // The call goes on after the timeout, so that the next call for the key cannot overtake it.
         let ownership = Ownership { since: hand_off.id.began, token: hand_off.id.began };
         // The bytes count against the old owner's budget for moves, so a spare must not share them.
         let spare = is_reload(hand_off).then(|| Bytes::copy_from_slice(&state));
-        let state = ExportedState { bytes: state, version };
+        let state = ExportedState { bytes: state, version, is_unflushed };
         let import = tokio::spawn(async move { key_use.import(state, ownership).await });
         let why = match timeout(CALL_TIMEOUT, import).await {
             Ok(Ok(Ok(()))) => {
                 if let Some(spare) = spare {
                     let bytes = spare.len() + key.text.len();
-                    let spare = ExportedState { bytes: spare, version };
+                    let spare = ExportedState { bytes: spare, version, is_unflushed };
                     self.keys.with(|table, _| table.keep_spare(&key, spare, bytes));
                 }
                 return Ok(Some(key));
@@ -198,8 +207,9 @@ impl Receiver {
     }
 
     /// Returns `None` if the table has no room.
-    async fn stage(&self, key: &NamedKey, hand_off: &Move) -> Option<KeyUse> {
-        let is_leaving = is_reload(hand_off) || hand_off.from.phase == TaskPhase::Draining;
+    async fn stage(&self, key: &NamedKey, hand_off: &Move, is_cut_off: bool) -> Option<KeyUse> {
+        let is_leaving =
+            is_cut_off || is_reload(hand_off) || hand_off.from.phase == TaskPhase::Draining;
         let origin = if is_leaving { KeyOrigin::LeavingTask } else { KeyOrigin::StayingTask };
         loop {
             let changed = self.keys.changed();

@@ -152,7 +152,7 @@ impl Sender {
         });
         match kept {
             Some(copy) => Ok(copy),
-            None => self.keys.export(key).await,
+            None => self.keys.export_for_move(key).await,
         }
     }
 
@@ -203,6 +203,6 @@ impl Sender {
 }
 
 fn carried(key: &NamedKey, state: &ExportedState) -> CarriedKey {
-    let ExportedState { bytes: state, version } = state.clone();
-    CarriedKey { hash: key.hash, text: Arc::clone(&key.text), state, version }
+    let ExportedState { bytes: state, version, is_unflushed } = state.clone();
+    CarriedKey { hash: key.hash, text: Arc::clone(&key.text), state, version, is_unflushed }
 }

@@ -13,8 +13,8 @@ use std::path::Path;
 
 use mandoline_cli_support::progress::ProgressLine;
 use mandoline_config_values::text::printable;
+use mandoline_core::model::text::counted;
 use mandoline_core::model::user_error::UserError;
-use mandoline_core::model::work_report::counted;
 use mandoline_sim::rebalancing::Rebalancing;
 use mandoline_sim::scenario::Scenario;
 

@@ -22,6 +22,7 @@ mod hints;
 mod last_tasks;
 mod sockets;
 mod health;
+mod stores;
 mod answers;
 mod reloads;
 
