@@ -3,7 +3,10 @@
 //!     MANDOLINE_STORE=postgres://.. cargo bench -p mandoline-store --bench stateless
 //!
 //! Use an empty database. Both servers use axum, and run in this process beside their HTTP clients.
-//! The map's task runs in a test service, so there is no proxy and no forwarding.
+//! The map's tasks run in a test service, and clients call each key's owner directly.
+//!
+//! The variables `TASKS`, `KEYS` and `STATE_BYTES` change the load. With `POOLER`, the map uses
+//! that URL of the same database, while the stateless server goes on connecting directly.
 //!
 //! The CPU time is that of the whole machine, less that of the clients' thread. So the database has
 //! to be on this machine, which has to run Linux and be idle otherwise.
@@ -12,8 +15,10 @@
 //! write is a read and a conditional update, which is cheapest for a key with one writer. If
 //! another writer came in between, it repeats both in a transaction that locks the row.
 
-use std::error::Error;
+mod cpu;
+
 use std::net::SocketAddr;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use axum::Router;
@@ -29,15 +34,16 @@ use hyper_util::rt::TokioExecutor;
 use mandoline::http::key::KeyFrom;
 use mandoline::keyed::Entry;
 use mandoline::testing::TestService;
+use mandoline::{Slice, SliceKey};
 use mandoline_store::{Database, TakeOver, url_from_env};
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::Instant;
 use tokio_postgres::NoTls;
 
-type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
+use crate::cpu::{Outcome, machine_seconds, number_in};
 
-/// A key's state, which has 1 KiB after its first write.
+/// A key's state, which has `STATE_BYTES` after its first write.
 #[derive(Default, serde::Serialize, serde::Deserialize)]
 struct Profile {
     visits: u64,
@@ -47,19 +53,21 @@ struct Profile {
 struct Load {
     name: &'static str,
     clients: u64,
-    keys: u64,
+    has_one_key: bool,
     /// Each client writes in one of this many requests.
     write_every: u64,
 }
 
-const KEYS: u64 = 1_000;
+static TASKS: LazyLock<u64> = LazyLock::new(|| setting("TASKS", 1));
+static KEYS: LazyLock<u64> = LazyLock::new(|| setting("KEYS", 1_000));
+static STATE_BYTES: LazyLock<u64> = LazyLock::new(|| setting("STATE_BYTES", 1_024));
 const LOADS: [Load; 5] = [
     // This shows what HTTP alone costs, and so the limit of the next ratio.
-    Load { name: "only reads", clients: 32, keys: KEYS, write_every: u64::MAX },
-    Load { name: "95 % reads", clients: 32, keys: KEYS, write_every: 20 },
-    Load { name: "32 writers, one key", clients: 32, keys: 1, write_every: 1 },
-    Load { name: "32 writers, 1,000 keys", clients: 32, keys: KEYS, write_every: 1 },
-    Load { name: "a lone writer", clients: 1, keys: KEYS, write_every: 1 },
+    Load { name: "only reads", clients: 32, has_one_key: false, write_every: u64::MAX },
+    Load { name: "95 % reads", clients: 32, has_one_key: false, write_every: 20 },
+    Load { name: "32 writers, one key", clients: 32, has_one_key: true, write_every: 1 },
+    Load { name: "32 writers, all keys", clients: 32, has_one_key: false, write_every: 1 },
+    Load { name: "a lone writer", clients: 1, has_one_key: false, write_every: 1 },
 ];
 /// The servers take turns this often, so that a noisy moment hits both.
 const TURNS: u32 = 5;
@@ -76,28 +84,37 @@ fn main() -> Outcome {
     let url = url_from_env()?;
     let runtime = Runtime::new()?;
     let service = runtime.block_on(TestService::builder("bench").exclusive().start())?;
-    let keyed = runtime.block_on(async { serve(keyed(&service, &url).await?).await })?;
+    let keyed_url = std::env::var("POOLER").unwrap_or_else(|_| url.clone());
+    let keyed = runtime.block_on(keyed(&service, &keyed_url))?;
     let stateless = runtime.block_on(async { serve(stateless(&url).await?).await })?;
-    Builder::new_current_thread().enable_all().build()?.block_on(compare([keyed, stateless]))
+    let servers = [keyed, vec![stateless; *KEYS as usize]];
+    Builder::new_current_thread().enable_all().build()?.block_on(compare(&servers))
 }
 
-async fn compare(servers: [SocketAddr; 2]) -> Outcome {
+fn setting(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |text| text.parse().expect("each setting is a number"))
+}
+
+/// `servers` has the address for each key, first with `Keyed<T>` and then without.
+async fn compare(servers: &[Vec<SocketAddr>; 2]) -> Outcome {
     let is_test = std::env::args().any(|argument| argument == "--test");
     let turn = Duration::from_millis(if is_test { 20 } else { 1_000 });
     let client = Client::builder(TokioExecutor::new()).build_http();
-    let ask = async |server: SocketAddr, method: Method, key: u64| -> Outcome {
+    let ask = async |index: usize, method: Method, key: u64| -> Outcome {
+        let server = servers[index][key as usize];
         let request = Request::builder().method(method).uri(format!("http://{server}/{key}"));
         let response = client.request(request.body(Empty::<Bytes>::new())?).await?;
         assert_eq!(response.status(), 200);
         Ok(response.collect().await.map(drop)?)
     };
-    for key in 0..KEYS {
-        try_join_all(servers.map(|server| ask(server, Method::POST, key))).await?;
+    for key in 0..*KEYS {
+        try_join_all([0, 1].map(|index| ask(index, Method::POST, key))).await?;
     }
 
     println!("{:24} {:>28} {:>28}", "", "requests a second", "CPU microseconds for each");
     println!("{:24}{}", "", "      Keyed  stateless  ratio".repeat(2));
     for load in LOADS {
+        let keys = if load.has_one_key { 1 } else { *KEYS };
         let mut sums = [Sums::default(); 2];
         for index in (0..2).cycle().take(2 * TURNS as usize) {
             let cpu_before = cpu_seconds_of_others()?;
@@ -108,7 +125,7 @@ async fn compare(servers: [SocketAddr; 2]) -> Outcome {
                     let is_write = (count + number).is_multiple_of(load.write_every);
                     let method = if is_write { Method::POST } else { Method::GET };
                     // Both factors are prime, so each client visits all keys, out of step.
-                    ask(servers[index], method, (count * 7 + number * 31) % load.keys).await?;
+                    ask(index, method, (count * 7 + number * 31) % keys).await?;
                     count += 1;
                 }
                 Ok(count)
@@ -128,21 +145,13 @@ async fn compare(servers: [SocketAddr; 2]) -> Outcome {
 
 /// Returns the CPU time of all threads of this machine but the caller's.
 fn cpu_seconds_of_others() -> Outcome<f64> {
-    let field = |path: &str, index: usize| -> Outcome<f64> {
-        let text = std::fs::read_to_string(path)?;
-        Ok(text.split_whitespace().nth(index).ok_or("a file in /proc is too short")?.parse()?)
-    };
-    // The hundredths of a second in programs, in those with a low priority, in the kernel, and in
-    // the two kinds of interrupt.
-    let ticks = [1, 2, 3, 6, 7].into_iter().map(|index| field("/proc/stat", index));
-    let own_nanos = field("/proc/thread-self/schedstat", 0)?;
-    Ok(ticks.sum::<Outcome<f64>>()? / 100.0 - own_nanos / 1e9)
+    Ok(machine_seconds()? - number_in("/proc/thread-self/schedstat", 0)? / 1e9)
 }
 
 impl Profile {
     fn visit(&mut self) -> String {
         self.visits += 1;
-        self.notes = format!("{:1024}", self.visits);
+        self.notes = " ".repeat(*STATE_BYTES as usize);
         self.show()
     }
 
@@ -158,22 +167,40 @@ async fn serve(app: Router) -> Outcome<SocketAddr> {
     Ok(address)
 }
 
-async fn keyed(service: &TestService, url: &str) -> Outcome<Router> {
-    let database = Database::create(url).await?;
-    let map = service.add_keyed_with::<Profile>("task", |it| it.store(database.clone())).await?;
-    let incarnation = map.slicelet().generation().incarnation;
-    database.bind(&"bench".parse()?, incarnation, TakeOver::No).await?;
-
+/// Starts the map's tasks with equal shares of the hashes, and returns the owner of each key.
+async fn keyed(service: &TestService, url: &str) -> Outcome<Vec<SocketAddr>> {
     let show = async |entry: Entry<Profile>| entry.read(Profile::show).await;
     let visit = async |entry: Entry<Profile>| entry.update(Profile::visit).await;
-    Ok(Router::new().route("/{key}", get(show).post(visit)).layer(map.ownership(KeyFrom::path(0))))
+    let mut tasks = Vec::new();
+    for number in 0..*TASKS {
+        let name = format!("task-{number}");
+        let database = Database::create(url).await?;
+        let map = service.add_keyed_with::<Profile>(&name, |it| it.store(database.clone())).await?;
+        let incarnation = map.slicelet().generation().incarnation;
+        database.bind(&"bench".parse()?, incarnation, TakeOver::No).await?;
+
+        let edge = |number: u64| (u128::from(number) << 64) / u128::from(*TASKS);
+        let slice =
+            Slice::new(SliceKey(edge(number) as u64), SliceKey((edge(number + 1) - 1) as u64));
+        let app = Router::new().route("/{key}", get(show).post(visit));
+        let address = serve(app.layer(map.ownership(KeyFrom::path(0)))).await?;
+        tasks.push((slice.expect("the edges rise"), name, address));
+    }
+    service.set_and_freeze(tasks.iter().map(|(slice, name, _)| (*slice, name.as_str()))).await?;
+
+    let owner = |key: u64| {
+        let hash = SliceKey::of(key.to_string().as_bytes());
+        tasks.iter().find(|(slice, ..)| slice.contains(hash)).map(|(.., address)| *address)
+    };
+    Ok((0..*KEYS).filter_map(owner).collect())
 }
 
 async fn stateless(url: &str) -> Outcome<Router> {
     let pool = Pool::builder(Manager::new(url.parse()?, NoTls)).max_size(8).build()?;
     let table = format!(
         "CREATE TABLE profiles (key text PRIMARY KEY, version bigint DEFAULT 0, state bytea);
-         INSERT INTO profiles (key) SELECT generate_series(0, {KEYS})"
+         INSERT INTO profiles (key) SELECT generate_series(0, {})",
+        *KEYS
     );
     pool.get().await?.batch_execute(&table).await?;
 
