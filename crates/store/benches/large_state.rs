@@ -3,8 +3,8 @@
 //!     MANDOLINE_STORE=postgres://.. cargo bench -p mandoline-store --bench large_state
 //!
 //! A chat in JSON gets one message, and a count at its start rises. The CPU time is that of the
-//! whole machine. It has the task's hashing and packing, but not the serialising. The baseline is an
-//! `UPDATE` of the whole state, which is what a stateless server and Mandoline 0.1.1 send.
+//! whole machine. It has the task's hashing and packing, but not the serialising. The baseline is
+//! an `UPDATE` of the whole state, which is what a stateless server and Mandoline 0.1.1 send.
 
 mod cpu;
 

@@ -66,7 +66,7 @@ impl BatchStatement {
         Self::new(format, "save", &parameters, "is_saved boolean, is_unpatched boolean", body)
     }
 
-    /// Does the same for one key, in a sixth less time. It returns a row only if the key is saved,
+    /// Does the same for one key, in a fifth less time. It returns a row only if the key is saved,
     /// and leaves it to [`Self::save`] to say why not.
     pub(super) fn save_one(format: Format) -> Self {
         let fits =
@@ -137,7 +137,8 @@ impl BatchStatement {
     ///
     /// A kept plan must not depend on the size of the table, which is tiny at first. The cost that
     /// forbids a scan would make the server compile the plan each time, so that is off too. lz4
-    /// takes a quarter of the default compression's time, but PostgreSQL 13 and some builds lack it.
+    /// takes a quarter of the default compression's time, but PostgreSQL 13 and some builds lack
+    /// it.
     pub(super) fn definition(&self) -> String {
         let Self { signature, columns, body, .. } = self;
         format!(
