@@ -142,7 +142,6 @@ async fn update_under_writes(
     b.restart(cluster, new).await;
     if let Some(url) = &store_url {
         until("the upgrade", || upgrade_store(cluster, url).status.success().then_some(()));
-        b.restart(cluster, new).await;
     }
 
     // After a return to the old package, the old `reload` meets the new gate.
