@@ -232,7 +232,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     if cfg!(target_feature = "crt-static") {
-        mandoline_name_service::use_only_built_in();
+        mandoline_native::name_service::use_only_built_in();
     }
     match start(read_arguments()) {
         Ok(code) => code,
