@@ -59,7 +59,7 @@ pub use crate::owner::key_table::saving::{CopyVoid, FlushStatus};
 pub use crate::owner::key_table::sending::BatchOutdated;
 pub use crate::owner::key_table::sockets::SocketStep;
 pub use crate::owner::key_table::stored_key::{
-    StateDigest, StepResult, StoreStep, Ticket, UnflushedCopy,
+    StateDigest, StepResult, StoreLane, StoreStep, Ticket, UnflushedCopy,
 };
 pub use crate::owner::key_table::unloading::UnloadCall;
 

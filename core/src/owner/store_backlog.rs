@@ -7,10 +7,14 @@
 //! The sign of overload is that statements go on committing, and all of them have waited for long.
 //! That is the idea of CoDel, which Nichols and Jacobson made for routers. The backlog is then
 //! limited to what the store has lately done in a few seconds, until commits are quick again.
+//!
+//! Work that nobody waits for cannot be refused, and it may be far more than the store can do in a
+//! request's timeout. So it has a window, as TCP has, which shrinks whenever a commit is slow.
 
 use std::time::Duration;
 
 use crate::model::time::Time;
+use crate::owner::store::STORE_TIMEOUT;
 
 /// A statement that has taken this long is late.
 const LATE_AFTER: Duration = Duration::from_secs(2);
@@ -21,12 +25,17 @@ const BACKLOG_TIME: Duration = Duration::from_secs(4);
 /// The limit ends this long after the last late commit. The store then keeps up or is away, or the
 /// rows are locked, and none of that is overload.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// A statement that has taken this long halves the window. The window then stays small enough that
+/// no statement is late because of it.
+const SLOW_AFTER: Duration = Duration::from_secs(1);
 
 /// The statements of one kind that have begun and not ended.
 #[derive(Default)]
 pub struct Backlog {
     statements: usize,
     late: Option<LateCommits>,
+    /// The time of the last commit and the window since then, once a commit has been slow.
+    window: Option<(Time, usize)>,
 }
 
 /// A streak of late commits.
@@ -52,6 +61,11 @@ impl Backlog {
 
     /// Records a statement that has committed.
     pub fn note_commit(&mut self, now: Time, took: Duration) {
+        self.window = match self.window(now) {
+            window if took < SLOW_AFTER => window.map(|it| (now, it + 1)),
+            window => Some((now, (window.unwrap_or(usize::MAX).min(self.statements) / 2).max(1))),
+        };
+
         if took < LATE_AFTER {
             // The backlog of a flood times out all at once, and the next commits are quick. So they
             // only raise the limit, or else the flood would be let in again.
@@ -81,6 +95,12 @@ impl Backlog {
         self.statements as f64 >= limit
     }
 
+    /// Returns how many keys that nobody waits for may have work at once, if there is a limit. The
+    /// limit ends when commits do, because not all such work has a commit that would raise it.
+    pub fn window(&self, now: Time) -> Option<usize> {
+        self.window.filter(|(last, _)| now.since(*last) < STORE_TIMEOUT).map(|(_, size)| size)
+    }
+
     fn late_commits(&self, now: Time) -> Option<LateCommits> {
         self.late.filter(|late| now.since(late.last) < PAUSE_MAX)
     }
@@ -92,7 +112,6 @@ mod tests {
     use std::ops::Range;
 
     use super::*;
-    use crate::owner::store::STORE_TIMEOUT;
 
     /// The results of the requests that come within one second.
     #[derive(Clone, Copy, Debug, Default)]
@@ -177,6 +196,29 @@ mod tests {
             backlog.is_full(now)
         });
         assert_eq!(is_full, [true, true, true, true, false]);
+    }
+
+    #[test]
+    fn work_that_nobody_waits_for_keeps_the_store_busy_and_makes_no_statement_late() {
+        for millis_per_row in [1, 50, 500] {
+            let mut backlog = Backlog::default();
+            let mut queue = VecDeque::new();
+            for millis in (0..300_000).step_by(millis_per_row) {
+                let now = Time::from_millis(millis);
+                if let Some(began) = queue.pop_front() {
+                    let took = now.since(began);
+                    assert!(millis < 100_000 || took < LATE_AFTER, "{millis_per_row}: {took:?}");
+                    backlog.note_commit(now, took);
+                    backlog.end();
+                }
+                while queue.len() < backlog.window(now).unwrap_or(usize::MAX).min(128) {
+                    backlog.begin();
+                    queue.push_back(now);
+                }
+                assert!(!queue.is_empty());
+            }
+            assert_eq!(backlog.window(Time::from_millis(300_000) + STORE_TIMEOUT), None);
+        }
     }
 
     #[test]

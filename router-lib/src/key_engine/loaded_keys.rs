@@ -19,7 +19,7 @@ use mandoline_core::model::slice::Slice;
 use mandoline_core::model::time::Time;
 use mandoline_core::model::work_report::{LossCause, MovedKeys, StayReason, StayingKey};
 use mandoline_core::owner::key_table::{
-    KeyLimit, KeyReport, KeyRight, KeyTable, NamedKey, SocketStep, StateHome, TableFull,
+    KeyLimit, KeyReport, KeyRight, KeyTable, NamedKey, SocketStep, StateHome, StoreLane, TableFull,
     UnloadCall, UnloadReason,
 };
 use mandoline_core::owner::stamp::Stamp;
@@ -76,9 +76,8 @@ pub struct LoadedKeys {
     changed: Notify,
     /// Wakes the loop that takes snapshots. A change would wake all paused sockets too.
     pub(super) wants_snapshot: Notify,
-    /// These two wake the loops that call the store.
-    pub(super) has_first_attempts: Notify,
-    pub(super) has_store_steps: Notify,
+    /// Wakes the loop that calls the store, for each lane.
+    pub(super) has_store_steps: [Notify; StoreLane::ALL.len()],
     chain_ends: Box<[Notify]>,
     /// Wakes the long requests, when some key has to be loaded again or has an orphan.
     pub(super) interrupted: Notify,
@@ -228,8 +227,7 @@ impl LoadedKeys {
             has_work: Notify::new(),
             changed: Notify::new(),
             wants_snapshot: Notify::new(),
-            has_first_attempts: Notify::new(),
-            has_store_steps: Notify::new(),
+            has_store_steps: Default::default(),
             chain_ends: (0..CHAIN_SIGNALS).map(|_| Notify::new()).collect(),
             interrupted: Notify::new(),
             has_new_orphans: AtomicBool::new(false),
@@ -253,11 +251,8 @@ impl LoadedKeys {
         if table.due_keys() > due_before {
             self.has_work.notify_one();
         }
-        if table.has_first_attempts() {
-            self.has_first_attempts.notify_one();
-        }
-        if table.has_other_store_steps() {
-            self.has_store_steps.notify_one();
+        for lane in StoreLane::ALL.into_iter().filter(|lane| table.has_store_steps(*lane)) {
+            self.has_store_steps[lane as usize].notify_one();
         }
         // Under the lock, so that a stop cannot find the table empty before its losses are counted.
         self.report(&table.take_report());

@@ -13,11 +13,11 @@ use bytes::Bytes;
 use mandoline_core::model::generation::Generation;
 use mandoline_core::model::name::JobName;
 use mandoline_core::model::store_report::StoreOrders;
-use mandoline_core::owner::key_table::{NamedKey, StateDigest, StepResult, StoreStep};
+use mandoline_core::owner::key_table::{NamedKey, StateDigest, StepResult, StoreLane, StoreStep};
 use mandoline_core::owner::stamp::Stamp;
 use mandoline_core::owner::store::{Row, Store};
 use mandoline_plumbing::log_throttle::LogThrottle;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -32,9 +32,9 @@ use crate::startup_warning::warn_or_print;
 /// Requests bound the number of first attempts, but a stop may flush all keys at once. Beyond this
 /// number, keys wait in the table.
 const FIRST_ATTEMPTS: LaneLimits = LaneLimits { chains: 16_384, calls: 32, failure_pause: None };
-/// Retries, and work that nobody waits for. There are enough of them for large batches, and they
-/// leave most of the application's time to requests. A database that refuses connections does so at
-/// once, so without the pause every key would be exported again at each sweep.
+/// Each other lane has enough chains for large batches, and leaves most of the application's time
+/// to requests. A database that refuses connections does so at once, so without the pause every key
+/// would be exported again at each sweep.
 const OTHER_CHAINS: LaneLimits =
     LaneLimits { chains: 128, calls: 8, failure_pause: Some(Duration::from_millis(250)) };
 /// The calls for keys that have failed may hang again, so they have this many turns of their own.
@@ -94,36 +94,34 @@ impl Saver {
 
     /// Runs for ever.
     pub(super) async fn run(self: &Arc<Self>) {
-        let Self { keys, .. } = &**self;
-        let right = |key| keys.status.right_to(key);
-        let first_attempt = || keys.with(|table, _| table.next_first_attempt(right));
-        let other_chain = || keys.with(|table, _| table.next_store_step(right));
         tokio::join!(
-            self.run_lane(FIRST_ATTEMPTS, &keys.has_first_attempts, first_attempt),
-            self.run_lane(OTHER_CHAINS, &keys.has_store_steps, other_chain)
+            self.run_lane(StoreLane::FirstAttempts, FIRST_ATTEMPTS),
+            self.run_lane(StoreLane::Retries, OTHER_CHAINS),
+            self.run_lane(StoreLane::Background, OTHER_CHAINS)
         );
     }
 
-    async fn run_lane(
-        self: &Arc<Self>,
-        limits: LaneLimits,
-        has_steps: &Notify,
-        next_chain: impl Fn() -> Option<(NamedKey, StoreStep)>,
-    ) {
+    async fn run_lane(self: &Arc<Self>, lane: StoreLane, limits: LaneLimits) {
+        let Self { keys, .. } = &**self;
+        let chains_max = || {
+            let window = (lane == StoreLane::Background).then(|| keys.backlogs.saves.window());
+            window.flatten().map_or(limits.chains, |window| window.min(limits.chains))
+        };
         let calls = Arc::new(Semaphore::new(limits.calls));
         let mut chains = JoinSet::new();
         loop {
             while chains.try_join_next().is_some() {}
-            if chains.len() == limits.chains {
+            while chains.len() >= chains_max() {
                 chains.join_next().await;
             }
 
             // The turn comes first. A request waits for its key's running chain, so a chain in the
             // background must not begin while other keys have all turns.
             let turn = Arc::clone(&calls).acquire_owned().await.expect("it never closes");
-            let Some((key, step)) = next_chain() else {
+            let right = |key| keys.status.right_to(key);
+            let Some((key, step)) = keys.with(|table, _| table.next_store_step(lane, right)) else {
                 drop(turn);
-                has_steps.notified().await;
+                keys.has_store_steps[lane as usize].notified().await;
                 continue;
             };
             chains.spawn(Arc::clone(self).run_chain(key, step, turn, limits.failure_pause));

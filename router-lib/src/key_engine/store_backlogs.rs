@@ -45,6 +45,12 @@ impl SharedBacklog {
         lock(&self.backlog).is_full(now)
     }
 
+    /// Returns how many keys that nobody waits for may have work at once, if there is a limit.
+    pub(super) fn window(&self) -> Option<usize> {
+        let now = self.now();
+        lock(&self.backlog).window(now)
+    }
+
     fn now(&self) -> Time {
         Time::ZERO + self.started.elapsed()
     }

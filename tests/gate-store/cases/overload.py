@@ -42,6 +42,28 @@ def too_many_writers(service: Service, history: History) -> None:
     history.check()
 
 
+def after_the_overload(service: Service, history: History) -> None:
+    """Writes that have timed out leave changes, and new writes do not wait until those are saved."""
+    service.start_gate("a")
+    keys = [f"key{number}" for number in range(400)]
+    history.append("quiet", *keys)
+    unchanged_bytes = len(service.saved_state("quiet"))
+
+    def count_unsaved() -> int:
+        return int(service.database.sql(f"SELECT count(*) FROM mandoline_state WHERE length(state) = {unchanged_bytes}"))
+
+    service.database.sql(SLOW_ROWS)
+    with service.database.saves_blocked(), ThreadPoolExecutor(len(keys)) as pool:
+        for response in pool.map(history.try_append, keys):
+            assert_store_error(response, 502)
+    history.until_appended("quiet", "quiet", "quiet")
+    assert count_unsaved() > len(keys) // 4
+
+    service.database.sql("DROP TRIGGER nap ON mandoline_state")
+    service.until("all changes are saved", lambda: count_unsaved() == 0)
+    service.until_store_works()
+
+
 def large_states(service: Service, history: History) -> None:
     """Together, these states are beyond the gate's budget."""
     service.start_gate("a")
@@ -84,4 +106,4 @@ def held_time(service: Service, history: History) -> None:
     service.until("the key with the longest wait", is_listed_first)
 
 
-CASES = [too_many_writers, large_states, held_time]
+CASES = [too_many_writers, after_the_overload, large_states, held_time]

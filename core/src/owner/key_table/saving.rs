@@ -22,14 +22,11 @@ use crate::model::time::Time;
 use crate::owner::key_table::conditions::KeyRight;
 use crate::owner::key_table::entry::{KeyEntry, KeyState, NamedKey, UnloadReason};
 use crate::owner::key_table::stored_key::{
-    ChainOutcome, StateDigest, StepQueue, StepResult, StoreStep, StoredKey, Ticket, UnflushedCopy,
+    ChainOutcome, StateDigest, StepQueue, StepResult, StoreLane, StoreStep, StoredKey, Ticket,
+    UnflushedCopy,
 };
 use crate::owner::key_table::{KeyTable, StateHome};
 use crate::owner::stamp::Stamp;
-
-/// Each time that this many keys get their turn, one of them is from the background queue. Steady
-/// writes would otherwise stop all evictions, and the repair after a failover.
-const BACKGROUND_EVERY: u64 = 4;
 
 /// The application's memory has no valid state for the key any more, so its users have to fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -53,11 +50,8 @@ pub enum FlushStatus {
 /// Any other mention of it is outdated, and is skipped.
 #[derive(Default)]
 pub(super) struct StoreQueues {
-    urgent: VecDeque<NamedKey>,
-    retries: VecDeque<NamedKey>,
-    background: VecDeque<NamedKey>,
+    lanes: [VecDeque<NamedKey>; StoreLane::ALL.len()],
     postponed: Vec<NamedKey>,
-    turns: u64,
     /// The source of the counts in stamps. It is shared by all keys, so it goes on rising for a key
     /// that is evicted and loaded again under one token.
     count: u64,
@@ -223,32 +217,46 @@ impl<S: Clone> KeyTable<S> {
         }
     }
 
-    /// Returns true if [`Self::next_store_step`] may have a step that is no first attempt.
-    pub fn has_other_store_steps(&self) -> bool {
-        !self.store_queues.retries.is_empty() || !self.store_queues.background.is_empty()
+    /// Returns true if [`Self::next_store_step`] may have a step.
+    pub fn has_store_steps(&self, lane: StoreLane) -> bool {
+        !self.store_queues.lanes[lane as usize].is_empty()
     }
 
-    /// Returns true if [`Self::next_first_attempt`] may have a step.
-    pub fn has_first_attempts(&self) -> bool {
-        !self.store_queues.urgent.is_empty()
-    }
-
-    /// Begins the next chain of some key. The chain is a user of the key until
+    /// Begins the chain of a lane's next key. The chain is a user of the key until
     /// [`Self::end_store_step`] returns `None`.
     pub fn next_store_step(
         &mut self,
+        lane: StoreLane,
         right: impl Fn(SliceKey) -> KeyRight,
     ) -> Option<(NamedKey, StoreStep)> {
-        self.begin_next_chain(StoreQueues::pop, right)
-    }
+        while let Some(key) = self.store_queues.lanes[lane as usize].pop_front() {
+            let Some(entry) = self.keys.get_mut(&key) else { continue };
+            // A claim for a staged key would lock its owner out if the move were cancelled. And a
+            // key that the application may have evicted would be exported as deleted.
+            let may_run = !matches!(entry.state(), KeyState::Staged | KeyState::Calling(_))
+                && !self.copies.contains_key(&key)
+                && right(key.hash) != KeyRight::Gone;
+            let has_users = entry.users() > 0;
+            let stored = entry.valid_copy_mut().filter(|it| it.queue == Some(StepQueue::In(lane)));
+            let Some(stored) = stored else { continue };
+            if !may_run {
+                self.store_queues.postpone(key, stored);
+                continue;
+            }
 
-    /// Does the same for a key that somebody waits for, and that has not failed yet. It may need
-    /// only an export, and so can go on while the chains of other keys hang.
-    pub fn next_first_attempt(
-        &mut self,
-        right: impl Fn(SliceKey) -> KeyRight,
-    ) -> Option<(NamedKey, StoreStep)> {
-        self.begin_next_chain(StoreQueues::pop_urgent, right)
+            stored.queue = None;
+            // Overload leaves many changes whose requests have timed out. As retries they would
+            // make new requests time out too, long after the overload has ended.
+            if lane == StoreLane::Retries && !has_users && !stored.has_flush() {
+                stored.is_awaited = false;
+                self.store_queues.add(&key, stored);
+                continue;
+            }
+            let step = stored.begin_chain(self.store_queues.next_count());
+            self.index.add_user(&key, entry);
+            return Some((key, step));
+        }
+        None
     }
 
     /// Records the result of a step, and returns the next step of its chain.
@@ -339,33 +347,6 @@ impl<S: Clone> KeyTable<S> {
         }
     }
 
-    fn begin_next_chain(
-        &mut self,
-        pop: fn(&mut StoreQueues) -> Option<(NamedKey, StepQueue)>,
-        right: impl Fn(SliceKey) -> KeyRight,
-    ) -> Option<(NamedKey, StoreStep)> {
-        while let Some((key, queue)) = pop(&mut self.store_queues) {
-            let Some(entry) = self.keys.get_mut(&key) else { continue };
-            // A claim for a staged key would lock its owner out if the move were cancelled. And a
-            // key that the application may have evicted would be exported as deleted.
-            let may_run = !matches!(entry.state(), KeyState::Staged | KeyState::Calling(_))
-                && !self.copies.contains_key(&key)
-                && right(key.hash) != KeyRight::Gone;
-            let stored = entry.valid_copy_mut().filter(|it| it.queue == Some(queue));
-            let Some(stored) = stored else { continue };
-            if !may_run {
-                self.store_queues.postpone(key, stored);
-                continue;
-            }
-
-            stored.queue = None;
-            let step = stored.begin_chain(self.store_queues.next_count());
-            self.index.add_user(&key, entry);
-            return Some((key, step));
-        }
-        None
-    }
-
     fn end_chain(&mut self, now: Time, key: &NamedKey) {
         let entry = self.keys.get_mut(key).expect("a key stays while it has a user");
         // A chain is no use of the key, so it leaves `last_used` alone.
@@ -393,16 +374,15 @@ impl StoreQueues {
         if !stored.has_work() || stored.is_running() {
             return;
         }
-        let (name, queue) = match stored.queue {
-            None | Some(StepQueue::Background) if stored.is_awaited => match stored.has_failed() {
-                false => (StepQueue::Urgent, &mut self.urgent),
-                true => (StepQueue::Retry, &mut self.retries),
-            },
-            None => (StepQueue::Background, &mut self.background),
+        let lane = match stored.queue {
+            None | Some(StepQueue::In(StoreLane::Background)) if stored.is_awaited => {
+                if stored.has_failed() { StoreLane::Retries } else { StoreLane::FirstAttempts }
+            }
+            None => StoreLane::Background,
             Some(_) => return,
         };
-        stored.queue = Some(name);
-        queue.push_back(key.clone());
+        stored.queue = Some(StepQueue::In(lane));
+        self.lanes[lane as usize].push_back(key.clone());
     }
 
     fn add_awaited(&mut self, key: &NamedKey, stored: &mut StoredKey) {
@@ -413,25 +393,6 @@ impl StoreQueues {
     fn postpone(&mut self, key: NamedKey, stored: &mut StoredKey) {
         stored.queue = Some(StepQueue::Postponed);
         self.postponed.push(key);
-    }
-
-    fn pop(&mut self) -> Option<(NamedKey, StepQueue)> {
-        self.turns += 1;
-        let is_background_turn =
-            !self.has_awaited_keys() || self.turns.is_multiple_of(BACKGROUND_EVERY);
-        if is_background_turn && let Some(key) = self.background.pop_front() {
-            return Some((key, StepQueue::Background));
-        }
-        // The retries have waited longer.
-        self.retries.pop_front().map(|key| (key, StepQueue::Retry)).or_else(|| self.pop_urgent())
-    }
-
-    fn pop_urgent(&mut self) -> Option<(NamedKey, StepQueue)> {
-        Some((self.urgent.pop_front()?, StepQueue::Urgent))
-    }
-
-    fn has_awaited_keys(&self) -> bool {
-        !self.urgent.is_empty() || !self.retries.is_empty()
     }
 
     const fn next_count(&mut self) -> u64 {

@@ -142,19 +142,27 @@ pub(super) struct StoredKey {
     step: Option<StoreStep>,
     has_failed: bool,
     pub(super) queue: Option<StepQueue>,
-    /// Whether a request or a move has waited for the key's work, since the key last had none.
+    /// Whether a request or a move may be waiting for the key's work.
     pub(super) is_awaited: bool,
 }
 
-/// The queues in which a key can wait for its next chain.
+/// A kind of work for the store. The driver gives each kind limits of its own, so that none of
+/// them can stop another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoreLane {
+    /// A request or a move waits for the key. It may need only an export, and so can go on while
+    /// the chains of other keys hang.
+    FirstAttempts,
+    /// The same, but the key's last chain has failed.
+    Retries,
+    /// Nobody waits for the key, as for an eviction, or for a change whose request has timed out.
+    Background,
+}
+
+/// Where a key waits for its next chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StepQueue {
-    /// A request or a move waits for the key.
-    Urgent,
-    /// The same, but the key's last chain has failed.
-    Retry,
-    /// Nobody waits for the key, so most turns go to urgent ones.
-    Background,
+    In(StoreLane),
     /// The key cannot go before the next sweep.
     Postponed,
 }
@@ -165,6 +173,11 @@ struct Demand {
     asked: u64,
     begun: u64,
     met: u64,
+}
+
+impl StoreLane {
+    /// All lanes, from the most urgent one.
+    pub const ALL: [Self; 3] = [Self::FirstAttempts, Self::Retries, Self::Background];
 }
 
 impl StoredKey {
@@ -286,6 +299,10 @@ impl StoredKey {
 
     pub(super) const fn has_saved(&self, ticket: Ticket) -> bool {
         self.changes.met >= ticket.0
+    }
+
+    pub(super) const fn has_flush(&self) -> bool {
+        self.has_flush
     }
 
     pub(super) const fn is_flushed(&self) -> bool {

@@ -9,7 +9,7 @@ use crate::model::time::Time;
 use crate::owner::key_table::tests::full_scan::check_index;
 use crate::owner::key_table::{
     Conditions, Export, KeyLimit, KeyOrigin, KeyRight, KeyTable, NamedKey, Placement, Pressure,
-    StateDigest, StateHome, StepResult, StoreStep, UnflushedCopy,
+    StateDigest, StateHome, StepResult, StoreLane, StoreStep, UnflushedCopy,
 };
 use crate::owner::stamp::Stamp;
 
@@ -94,6 +94,7 @@ impl Rig {
             }),
             "needless?" => self.seen.push(table.is_statement_needless(key).to_string()),
             "sweep" => table.unload_idle(now),
+            "retry" => table.retry_store_work(),
             "at" => {
                 let seconds = str::from_utf8(words).unwrap().parse().unwrap();
                 table.look_for_hidden_changes(now + Duration::from_secs(seconds));
@@ -119,7 +120,7 @@ impl Rig {
             "noticed" => table.check_all_rows(),
             "away" | "back" => self.is_store_away = verb == "away",
             "run" => self.run_driver(),
-            "begin" => self.pending = table.next_store_step(|_| KeyRight::Owned).map(|it| it.1),
+            "begin" => self.pending = self.begin_chain().map(|it| it.1),
             "copy" => self.copy_for_move(),
             "cut" => {
                 let stop = Conditions { last_release: Pressure::Cut, ..Conditions::default() };
@@ -129,8 +130,12 @@ impl Rig {
                 table.end_pause(key);
             }
             "step" => _ = self.run_chain(),
-            "first?" => {
-                self.seen.push(table.next_first_attempt(|_| KeyRight::Owned).is_some().to_string());
+            "lane?" => {
+                let lane = self.begin_chain().map(|(lane, step)| {
+                    self.pending = Some(step);
+                    lane
+                });
+                self.seen.push(format!("{:?}", lane.expect("a chain is due")));
             }
             "." => self.seen.clear(),
             _ => panic!("unknown step {verb}"),
@@ -170,10 +175,14 @@ impl Rig {
         }
     }
 
+    fn begin_chain(&mut self) -> Option<(StoreLane, StoreStep)> {
+        let begin = |lane| Some((lane, self.table.next_store_step(lane, |_| KeyRight::Owned)?.1));
+        StoreLane::ALL.into_iter().find_map(begin)
+    }
+
     /// Returns false if no chain is due.
     fn run_chain(&mut self) -> bool {
-        let begin = || self.table.next_store_step(|_| KeyRight::Owned).map(|(_, step)| step);
-        let mut next = self.pending.take().or_else(begin);
+        let mut next = self.pending.take().or_else(|| self.begin_chain().map(|it| it.1));
         let is_due = next.is_some();
         while let Some(step) = next {
             let result = self.execute(step);
@@ -267,9 +276,17 @@ fn a_statement_is_needless_once_its_load_has_no_request_or_its_key_has_a_copy() 
 }
 
 #[test]
-fn a_retry_is_no_first_attempt() {
-    assert_eq!(run_loaded("write b, first?"), "true");
-    assert_eq!(run_loaded("away, write b, run, sweep, first?, back, run"), "failed, false, save b");
+fn a_failed_change_is_a_retry_only_while_a_request_or_a_move_waits_for_it() {
+    assert_eq!(run_loaded("write b, lane?"), "FirstAttempts");
+    for (steps, lane) in [
+        ("sweep", "Retries"),
+        ("close, move?, sweep", "Retries"),
+        ("close, retry", "Background"),
+        ("close, retry, run, open, retry", "Retries"),
+    ] {
+        let seen = run_loaded(&format!("away, write b, run, {steps}, ., lane?, back, run"));
+        assert!(seen.starts_with(&format!("{lane}, save b")), "{steps}: {seen}");
+    }
 }
 
 #[test]
@@ -380,17 +397,4 @@ fn an_owner_saves_again_what_the_database_has_lost() {
         "check, claim, save a, evict Idle, went back"
     );
     assert_eq!(run_loaded("noticed, run"), "check");
-}
-
-#[test]
-fn steady_requests_leave_turns_for_keys_that_nobody_waits_for() {
-    let mut rig = Rig::new();
-    rig.arrive(b'a', None);
-    let turns = (2..10).filter_map(|hash| {
-        let key = NamedKey { hash: SliceKey(hash), text: "busy".into() };
-        assert!(rig.table.enter(Time::ZERO, &key));
-        rig.table.load(&key, rig.token).unwrap();
-        rig.table.next_store_step(|_| KeyRight::Owned)
-    });
-    assert_eq!(turns.map(|(key, _)| key.hash.0).collect::<Vec<_>>(), [2, 3, 4, 1, 5, 6, 7, 8]);
 }

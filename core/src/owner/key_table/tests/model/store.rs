@@ -23,7 +23,7 @@ use super::{KEYS, Step, Task, Version, Work, World, named};
 use crate::model::generation::Generation;
 use crate::owner::key_table::entry::KeyState;
 use crate::owner::key_table::{
-    Export, FlushStatus, KeyRight, NamedKey, StateDigest, StepResult, StoreStep, Ticket,
+    Export, FlushStatus, KeyRight, NamedKey, StateDigest, StepResult, StoreLane, StoreStep, Ticket,
     UnflushedCopy,
 };
 use crate::owner::row_layout::{RowContent, SaveVerdict};
@@ -187,9 +187,10 @@ impl World {
 
     fn begin_store_step(&mut self, me: usize) {
         let rights: [KeyRight; KEYS] = std::array::from_fn(|key| self.right(me, key));
-        if let Some((key, step)) =
-            self.tasks[me].table.next_store_step(|key| rights[key.0 as usize])
-        {
+        let mut lanes = StoreLane::ALL;
+        lanes.rotate_left(self.below(StoreLane::ALL.len()));
+        let begin = |lane| self.tasks[me].table.next_store_step(lane, |key| rights[key.0 as usize]);
+        if let Some((key, step)) = lanes.into_iter().find_map(begin) {
             self.tasks[me].begin(Statement::new(key.hash.0 as usize, step));
         }
     }
