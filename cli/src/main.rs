@@ -226,10 +226,6 @@ fn read_arguments() -> Cli {
     Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut Cli::command()).exit())
 }
 
-/// A request through the proxy costs 5 % less than with the allocator of the C library.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 fn main() -> ExitCode {
     if cfg!(target_feature = "crt-static") {
         mandoline_native::name_service::use_only_built_in();

@@ -1,5 +1,6 @@
 """The database gets more work than it can do."""
 
+import resource
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -65,8 +66,9 @@ def after_the_overload(service: Service, history: History) -> None:
 
 
 def large_states(service: Service, history: History) -> None:
-    """Together, these states are beyond the gate's budget."""
+    """Together, these states are beyond the gate's budget. The gate has a cap on its memory."""
     service.start_gate("a")
+    resource.prlimit(service.processes["a"].pid, resource.RLIMIT_DATA, (512 * MIB, 512 * MIB))
     keys = [f"large{number}" for number in range(6)]
     history.append("quiet", *keys)
 
