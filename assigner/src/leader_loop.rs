@@ -238,7 +238,7 @@ impl LeaderLoop {
 /// Returns false for the frequent events, which can only postpone the leader's next `tick`. A
 /// heartbeat also gives a missing task a deadline again. But then the brake holds, and its next
 /// `tick` comes earlier. A task that passes its check again waits for the next `tick` to get its
-/// slices back, which is a few heartbeats at most.
+/// slices back, which is a few heartbeats at most. A report's review has a deadline of its own.
 const fn may_advance_deadline(event: &LeaderEvent) -> bool {
     !matches!(
         event,

@@ -128,8 +128,8 @@ fn answers_to_wire<const CAPACITY: usize>(
         key: answer.key.0,
         task: answer.task.0,
         took_us: u64::try_from(answer.took.as_micros()).unwrap_or(u64::MAX),
-        failed: answer.kind == AnswerKind::Failed,
-        untimed: answer.kind == AnswerKind::Untimed,
+        failed: answer.kind.is_failure(),
+        untimed: matches!(answer.kind, AnswerKind::Untimed | AnswerKind::Unavailable),
     };
     let answers = sample.answers().iter().map(answer).collect();
     (sample.total() > 0).then(|| pb::AnswerSample { answers, total: sample.total() })
@@ -143,7 +143,8 @@ fn answers_from_wire<const CAPACITY: usize>(
         task: SessionId(answer.task),
         took: Duration::from_micros(answer.took_us),
         kind: match (answer.failed, answer.untimed) {
-            (true, _) => AnswerKind::Failed,
+            (true, false) => AnswerKind::Failed,
+            (true, true) => AnswerKind::Unavailable,
             (false, true) => AnswerKind::Untimed,
             (false, false) => AnswerKind::Timed,
         },

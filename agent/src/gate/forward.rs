@@ -359,10 +359,11 @@ fn report_outcome(
     let kind = match response {
         Ok(response) => answer_kind(response, may_time && !response.headers().contains_key(COST)),
         Err(GateError::Broken | GateError::InvalidResponse | GateError::Unproven(_)) => {
-            AnswerKind::Failed
+            Some(AnswerKind::Failed)
         }
-        Err(_) => return,
+        Err(_) => None,
     };
-    admission.state.note_outcome(admission.key, kind == AnswerKind::Failed);
+    let Some(kind) = kind else { return };
+    admission.state.note_outcome(admission.key, kind.is_failure());
     admission.permit.slicelet.note_answer(admission.key, latency, kind);
 }

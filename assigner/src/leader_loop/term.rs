@@ -59,7 +59,7 @@ impl LeadershipTerm {
     /// is cached.
     pub(super) fn deadline(&mut self) -> Option<Time> {
         self.deadline = self.deadline.or_else(|| self.leader.deadline());
-        self.deadline
+        self.deadline.into_iter().chain(self.leader.next_review()).min()
     }
 
     /// Makes `deadline` ask the leader again.

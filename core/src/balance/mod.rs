@@ -4,6 +4,7 @@ pub mod load_table;
 pub mod unit_mismatch;
 pub mod hot_keys;
 pub mod forecast;
+pub mod surge;
 pub mod quarantine;
 pub(crate) mod fatal_rows;
 pub mod plan;

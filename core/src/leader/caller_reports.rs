@@ -364,6 +364,13 @@ impl CallerReports {
         reports
     }
 
+    /// Returns the loads in the reports of the last window. A slice comes once for each caller.
+    pub fn newest_slices(&self, now: Time) -> impl Iterator<Item = (Slice, Load)> {
+        let callers =
+            self.callers.values().filter(move |it| now.since(it.received) < it.newest.window);
+        callers.flat_map(|caller| &caller.newest.slices).map(|part| (part.slice, part.load))
+    }
+
     /// Returns the callers' verdict on each of these sessions. There is none if a task got too few
     /// requests, or if other tasks serve its slices too.
     pub fn verdicts(

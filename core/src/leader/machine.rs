@@ -72,6 +72,8 @@ pub struct Leader {
     hold_off: HoldOff,
     /// The pauses, with the reports of proxies about them.
     pub pauses: PauseTracker,
+    /// The earliest review that a report has made due since the last `tick`.
+    next_review: Option<Time>,
 }
 
 impl Leader {
@@ -89,6 +91,7 @@ impl Leader {
             margin,
             hold_off: HoldOff::new(now, state, margin),
             pauses: PauseTracker::new(now, &state.flags),
+            next_review: None,
         };
         for job in state.jobs.keys() {
             leader.sync_job(now, state, job);
@@ -183,6 +186,7 @@ impl Leader {
             }),
             LeaderEvent::Reported { job, report } => {
                 self.with_job(&job, |leader| leader.on_report(now, report));
+                self.note_review(&job);
             }
             LeaderEvent::Planned { job, plan } => {
                 if let Some((leader, job)) = self.sync_job(now, state, &job) {
@@ -202,6 +206,7 @@ impl Leader {
     /// Does all work that is due.
     pub fn tick(&mut self, now: Time, state: &ClusterState, out: &mut Vec<LeaderAction>) {
         self.end_hold_off(now, state, out);
+        self.next_review = None;
         self.forget_deleted(state);
 
         let pauses = self.pauses.due_commands(now, &state.flags);
@@ -218,6 +223,12 @@ impl Leader {
     pub fn deadline(&self) -> Option<Time> {
         let jobs = self.jobs.values().map(JobLeader::deadline);
         jobs.chain(self.hold_off.ends).chain(self.pauses.deadline()).min()
+    }
+
+    /// Returns the time to which load reports have brought the deadline forward since the last
+    /// `tick`. Unlike [`Self::deadline`], this is cheap enough to call after each report.
+    pub const fn next_review(&self) -> Option<Time> {
+        self.next_review
     }
 
     /// Makes a job's next balancing round due now, and lets it move excess load without waiting for
@@ -270,11 +281,16 @@ impl Leader {
         &mut self,
         now: Time,
         job: &JobName,
-        mut report: CheckedCallerReport,
+        report: CheckedCallerReport,
     ) -> Option<Result<(), CallerLimitError>> {
-        let leader = self.jobs.get_mut(job)?;
-        leader.performance.note_caller_sample(&report.take_answers());
-        Some(leader.loads.caller_reports.receive(now, report))
+        let result = self.jobs.get_mut(job)?.on_caller_report(now, report);
+        self.note_review(job);
+        Some(result)
+    }
+
+    fn note_review(&mut self, job: &JobName) {
+        let due = self.jobs.get(job).and_then(JobLeader::next_review);
+        self.next_review = self.next_review.into_iter().chain(due).min();
     }
 
     /// Returns the next round of a job, as it would be planned now. Returns `None` if there is no
@@ -298,6 +314,7 @@ impl Leader {
             margin: self.margin,
             hold_off: self.hold_off.clone(),
             pauses: self.pauses.clone(),
+            next_review: None,
         })
     }
 

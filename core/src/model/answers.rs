@@ -31,6 +31,16 @@ pub enum AnswerKind {
     Untimed,
     /// The task answered with an error of its own, or not in time.
     Failed,
+    /// The task answered that it is unavailable. That is a failure too, but a task also says it
+    /// while its queue is full.
+    Unavailable,
+}
+
+impl AnswerKind {
+    /// Returns true if the task has not served the request, by its own fault.
+    pub const fn is_failure(self) -> bool {
+        matches!(self, Self::Failed | Self::Unavailable)
+    }
 }
 
 /// A uniform sample of at most `CAPACITY` answers (Vitter's reservoir).

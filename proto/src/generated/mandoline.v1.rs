@@ -642,6 +642,7 @@ pub struct SampledAnswer {
     #[prost(bool, tag = "4")]
     pub failed: bool,
     /// The time does not tell the task's speed: the request was refused, or its cost was named.
+    /// With `failed`, the task answered that it is unavailable, as it does while its queue is full.
     #[prost(bool, tag = "5")]
     pub untimed: bool,
 }

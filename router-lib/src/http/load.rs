@@ -146,8 +146,9 @@ impl RequestCost {
     pub(crate) fn finish<R>(mut self, response: &mut Response<R>) {
         let handler_cost = response.extensions().get().map(|Cost(cost)| *cost);
         self.cost = handler_cost.unwrap_or(self.cost);
-        let kind = answer_kind(response, handler_cost.is_none() && !self.is_upload);
-        self.slicelet.note_answer(self.key, self.began.elapsed(), kind);
+        if let Some(kind) = answer_kind(response, handler_cost.is_none() && !self.is_upload) {
+            self.slicelet.note_answer(self.key, self.began.elapsed(), kind);
+        }
         let slicelet = Arc::clone(&self.slicelet);
         drop(self); // the total includes this request
         if let Some(load) = slicelet.reported_load() {

@@ -30,19 +30,24 @@ pub fn verdict<B>(response: &Response<B>) -> Verdict {
     if is_at_fault { Verdict::Failed } else { Verdict::Served }
 }
 
-/// Returns what a response says about its task. A refusal is quick whatever the task's speed, so
-/// its time never counts.
+/// Returns what a response says about its task, if anything. A refusal is quick whatever the task's
+/// speed, so its time never counts.
 #[doc(hidden)]
-pub fn answer_kind<B>(response: &Response<B>, may_time: bool) -> AnswerKind {
-    let is_served = (200..400).contains(&response.status().as_u16())
-        && !response.headers().contains_key(&GRPC_STATUS);
-    if is_served && may_time {
-        AnswerKind::Timed
-    } else if !is_served && verdict(response) == Verdict::Failed {
-        AnswerKind::Failed
-    } else {
-        AnswerKind::Untimed
+pub fn answer_kind<B>(response: &Response<B>, may_time: bool) -> Option<AnswerKind> {
+    let (status, grpc) = (response.status(), response.headers().get(&GRPC_STATUS));
+    if (200..400).contains(&status.as_u16()) && grpc.is_none() {
+        return Some(if may_time { AnswerKind::Timed } else { AnswerKind::Untimed });
     }
+    if response.headers().contains_key(STORE_ERROR) {
+        return None;
+    }
+    let is_unavailable =
+        status == StatusCode::SERVICE_UNAVAILABLE || grpc.is_some_and(|code| code == "14");
+    Some(match verdict(response) {
+        Verdict::Failed if is_unavailable => AnswerKind::Unavailable,
+        Verdict::Failed => AnswerKind::Failed,
+        _ => AnswerKind::Untimed,
+    })
 }
 
 /// Returns the result of a gRPC call by its trailers, if the head has no status.
@@ -78,6 +83,23 @@ mod tests {
 
         let store_error = Response::builder().status(502).header(STORE_ERROR, "1").body(());
         assert_eq!(verdict(&store_error.unwrap()), Verdict::Served);
+    }
+
+    #[test]
+    fn a_store_error_is_no_evidence_and_a_full_task_is_told_from_a_broken_one() {
+        for (status, (name, value), expected) in [
+            (200, ("x", ""), Some(AnswerKind::Timed)),
+            (404, ("x", ""), Some(AnswerKind::Untimed)),
+            (500, ("x", ""), Some(AnswerKind::Failed)),
+            (503, ("x", ""), Some(AnswerKind::Unavailable)),
+            (200, ("grpc-status", "13"), Some(AnswerKind::Failed)),
+            (200, ("grpc-status", "14"), Some(AnswerKind::Unavailable)),
+            (502, ("mandoline-store-error", "1"), None),
+            (503, ("mandoline-store-error", "1"), None),
+        ] {
+            let response = Response::builder().status(status).header(name, value).body(());
+            assert_eq!(answer_kind(&response.unwrap(), true), expected, "{status} {name}");
+        }
     }
 
     #[test]

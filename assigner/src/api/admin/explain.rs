@@ -29,8 +29,8 @@ use crate::api::admin::rights::sees_private_keys;
 use crate::api::admin::statuses::refused;
 use crate::wall_clock::wall_time;
 
-/// The most slow or failing tasks in an explanation. The JSON of `status` has them all.
-const LIMITS_NAMED: usize = 3;
+/// The most findings in an explanation. The JSON of `status` has all slow or failing tasks.
+const FINDINGS_MAX: usize = 3;
 
 /// Explains a key. The leader answers; without it, this node tells what it knows.
 pub(super) async fn explain(
@@ -99,12 +99,11 @@ fn reply(job: &Job, key: SliceKey, next: Option<&NextRound>) -> pb::ExplainKeyRe
 
     let outlook = next.map(|next| {
         let outlook = Outlook::of(job, key, next);
-        let limits = next.limits.iter().take(LIMITS_NAMED);
-        let limits: String =
-            limits.map(|(task, limit)| format!("; {} {limit}", name(*task))).collect();
+        let findings = next.findings(name).into_iter().take(FINDINGS_MAX);
+        let sentences: Vec<_> = std::iter::once(outlook.describe(name)).chain(findings).collect();
         pb::SliceOutlook {
             name: outlook.name().to_owned(),
-            text: outlook.describe(name) + &limits,
+            text: sentences.join("; "),
             next_round_ms: millis(next.due),
         }
     });

@@ -353,8 +353,13 @@ mod tests {
         };
         let loads = job.assignment.slices.iter().map(load).collect();
         let round = Round::new(Arc::clone(&job.assignment), loads, policy());
-        let next =
-            NextRound { round: Some(round), hold: None, due: Duration::ZERO, limits: vec![] };
+        let next = NextRound {
+            round: Some(round),
+            hold: None,
+            due: Duration::ZERO,
+            limits: vec![],
+            surge: None,
+        };
         let page = describe(job, Some(&next), &BTreeMap::new(), &BTreeMap::new(), &[]);
 
         let busiest = &page["busiest"][0];

@@ -4,11 +4,13 @@
 mod sessions;
 mod health;
 mod reloading;
+mod reviews;
 mod rounds;
 mod preview;
 
 use std::sync::Arc;
 
+use crate::leader::caller_reports::{CallerLimitError, CheckedCallerReport};
 use crate::leader::former_slices::FormerSlices;
 use crate::leader::hand_off_tracker::HandOffTracker;
 use crate::leader::health::HealthTable;
@@ -18,6 +20,7 @@ use crate::leader::machine::drain_notices::DrainNotices;
 use crate::leader::machine::drain_pace::DrainPace;
 use crate::leader::machine::event::LeaderAction;
 use crate::leader::machine::failure_detector::FailureDetector;
+use crate::leader::machine::job_leader::reviews::ReviewSchedule;
 use crate::leader::machine::load_monitor::LoadMonitor;
 use crate::leader::machine::reloads::Reloads;
 use crate::leader::machine::round_schedule::{RoundSchedule, is_urgent};
@@ -29,8 +32,9 @@ use crate::leader::returning_tasks::ReturningTasks;
 use crate::leader::store_outages::StoreOutages;
 use crate::log::command::Command;
 use crate::log::state::{ClusterState, Job};
-use crate::model::answers::TaskAnswers;
+use crate::model::answers::{CallerAnswers, TaskAnswers};
 use crate::model::assignment::Assignment;
+use crate::model::load::Load;
 use crate::model::name::{JobName, TaskName};
 use crate::model::report::CheckedReport;
 use crate::model::spec::Consistency;
@@ -67,6 +71,7 @@ pub(super) struct JobLeader {
     pub(super) loads: LoadMonitor,
     pub(super) performance: PerformanceMonitor,
     served: ServedGenerations,
+    reviews: ReviewSchedule,
     pub(super) rounds: RoundSchedule,
     /// Whether no slice may get an owner, because a backup was restored.
     hold_off: bool,
@@ -98,6 +103,7 @@ impl JobLeader {
             loads: LoadMonitor::new(now, assignment),
             performance: PerformanceMonitor::new(now, assignment),
             served: ServedGenerations::new(assignment.generation),
+            reviews: ReviewSchedule::new(now),
             rounds: RoundSchedule::new(now, job),
             hold_off: false,
             next_removal: None,
@@ -141,7 +147,8 @@ impl JobLeader {
         self.advance_hand_offs(now, &job.spec.name, out);
         self.release_reserved(now, job, out);
 
-        if self.rounds.next_round <= now {
+        self.review(now, job);
+        if self.rounds.is_due(now) {
             self.begin_round(now, job, out);
         }
         if self.rounds.is_idle() && self.drain_pace.take_due(now) {
@@ -160,10 +167,13 @@ impl JobLeader {
             return next;
         }
 
-        // `tick` handles these two timers only while no plan is in progress. Until then an overdue
+        // `tick` handles these timers only while no plan is in progress. Until then an overdue
         // one would wake the shell in a busy loop.
         let next_plan = if self.rounds.is_idle() {
-            self.drain_pace.deadline().into_iter().chain(self.next_eviction).min()
+            [self.drain_pace.deadline(), self.next_eviction, self.rounds.hurried]
+                .into_iter()
+                .flatten()
+                .min()
         } else {
             None
         };
@@ -172,6 +182,7 @@ impl JobLeader {
             self.failures.deadline(),
             self.hand_offs.deadline(),
             self.restarts.deadline(),
+            self.next_review(),
             next_plan,
         ];
         let periodic = self.rounds.next_round.min(self.loads.next_store);
@@ -195,8 +206,9 @@ impl JobLeader {
         if let Some(early_round) = self.standby.sync(now, job) {
             self.rounds.bring_forward(early_round);
         }
+        self.hasten_joins(now, job);
         self.loads.sync(assignment);
-        self.performance.sync(job);
+        self.performance.sync(now, job);
         let leaving = as_draining(Arc::clone(assignment), self.reloads.givers());
         self.drain_pace.sync(now, &leaving, || self.loads.closed_by_moves(now, assignment));
         self.served.sync(assignment);
@@ -217,13 +229,30 @@ impl JobLeader {
 
     /// Handles a task's load report.
     pub(super) fn on_report(&mut self, now: Time, mut report: CheckedReport) {
-        if report.report.answers != TaskAnswers::EMPTY {
+        let answers = std::mem::take(&mut report.report.answers);
+        if answers != TaskAnswers::EMPTY {
             self.ejected_owners.note_response(now, report.session);
         }
-        self.performance
-            .note_task_sample(report.session, &std::mem::take(&mut report.report.answers));
+        if answers != TaskAnswers::EMPTY || report.slices.iter().any(|it| it.1 > Load::ZERO) {
+            self.reviews.note_report(now);
+        }
+        self.performance.note_task_sample(now, report.session, &answers);
         self.served.note(&report);
         self.loads.receive(report);
+    }
+
+    /// Handles a caller's load report.
+    pub(super) fn on_caller_report(
+        &mut self,
+        now: Time,
+        mut report: CheckedCallerReport,
+    ) -> Result<(), CallerLimitError> {
+        let answers = report.take_answers();
+        if answers != CallerAnswers::EMPTY || !report.slices.is_empty() {
+            self.reviews.note_report(now);
+        }
+        self.performance.note_caller_sample(&answers);
+        self.loads.caller_reports.receive(now, report)
     }
 
     /// Checks if a task may restart now. If so, the task counts as leaving.

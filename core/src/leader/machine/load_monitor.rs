@@ -10,6 +10,7 @@ use crate::balance::hot_keys::{self, HotKeys, HotRange};
 use crate::balance::load_table::LoadTable;
 use crate::balance::planner::{BalancePolicy, Round};
 use crate::balance::sizes::Sizes;
+use crate::balance::surge::{Excess, SurgeDetector};
 use crate::leader::caller_reports::{CallerReports, CallerTotals};
 use crate::leader::hints::HintTracker;
 use crate::leader::performance::PerformanceMonitor;
@@ -25,17 +26,23 @@ use crate::model::time::Time;
 /// How often to store loads with the assignment. A new leader starts from loads no older than this,
 /// and the log hardly grows.
 const STORE_EVERY: Duration = Duration::from_secs(60);
+/// Explanations name a surge for this long, in which an operator may wonder about its moves.
+const SURGE_SHOWN_FOR: Duration = Duration::from_secs(300);
 
 /// The measured and the forecast load of a job.
 #[derive(Clone, Debug)]
 pub(super) struct LoadMonitor {
     /// The tasks' reports since the last round.
     table: LoadTable,
+    /// Those of the round before, which may have a task's newest report.
+    last_table: LoadTable,
     hottest: HotKeys,
     pub(super) caller_reports: CallerReports,
     /// The sockets in the newest report of each task.
     task_sockets: BTreeMap<SessionId, Vec<SocketCount>>,
     forecast: Forecast,
+    surges: SurgeDetector,
+    last_surge: Option<(Time, Excess)>,
     pub(super) sizes: Sizes,
     pub(super) hints: HintTracker,
     pub(super) next_store: Time,
@@ -46,10 +53,13 @@ impl LoadMonitor {
     pub(super) fn new(now: Time, assignment: &Assignment) -> Self {
         Self {
             table: LoadTable::default(),
+            last_table: LoadTable::default(),
             hottest: HotKeys::default(),
             caller_reports: CallerReports::new(now),
             task_sockets: BTreeMap::new(),
             forecast: Forecast::new(assignment),
+            surges: SurgeDetector::default(),
+            last_surge: None,
             sizes: Sizes::default(),
             hints: HintTracker::default(),
             next_store: now + STORE_EVERY,
@@ -84,12 +94,41 @@ impl LoadMonitor {
         self.caller_reports.weigh(now, assignment, &mut self.table);
         self.forecast.update(assignment, &self.table);
         self.sizes.update(assignment, &self.table);
-        self.table = LoadTable::default();
+        self.last_table = std::mem::take(&mut self.table);
         // Until loads are stored, the assignment shows the job as idle.
         let has_stored = assignment.slices.iter().any(|(_, known)| known.load != Load::ZERO);
         if !self.forecast.is_fresh() && !has_stored {
             self.next_store = now;
         }
+    }
+
+    /// Returns true if the newest reports, each of about this `window`, show a surge.
+    pub(super) fn find_surge(
+        &mut self,
+        now: Time,
+        assignment: &Assignment,
+        window: Duration,
+    ) -> bool {
+        if self.forecast.is_fresh() {
+            return false;
+        }
+        let CallerTotals { suspects, tasks_name_costs, .. } = &self.caller_reports.totals;
+        let older = self.last_table.newest().filter(|it| !self.table.has_report(it.session));
+        let trusted =
+            self.table.newest().chain(older).filter(|report| !suspects.contains(&report.session));
+        let mut served = trusted.flat_map(|report| report.slices.iter().copied());
+        let mut offered = self.caller_reports.newest_slices(now).filter(|_| !tasks_name_costs);
+        let excess =
+            Excess::largest(assignment, &self.forecast, [&mut served, &mut offered], window);
+        let Some(surge) = self.surges.look(now, excess) else { return false };
+        self.last_surge = Some((now, surge));
+        true
+    }
+
+    /// Returns the last surge with its age, if it is recent.
+    pub(super) fn recent_surge(&self, now: Time) -> Option<(Duration, Excess)> {
+        let (at, surge) = self.last_surge?;
+        Some((now.since(at), surge)).filter(|(age, _)| *age < SURGE_SHOWN_FOR)
     }
 
     /// Counts a round for the hints.

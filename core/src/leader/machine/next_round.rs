@@ -5,6 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::balance::planner::Round;
+use crate::balance::surge::Excess;
 use crate::leader::performance::TaskLimit;
 use crate::model::task::SessionId;
 
@@ -19,6 +20,26 @@ pub struct NextRound {
     pub due: Duration,
     /// The tasks that get fewer keys.
     pub limits: Vec<(SessionId, TaskLimit)>,
+    /// The last excess for which a round came early, with its age, if it is recent.
+    pub surge: Option<(Duration, Excess)>,
+}
+
+impl NextRound {
+    /// Describes the evidence on which the leader has acted, with a sentence for each finding.
+    /// `task` names a session.
+    pub fn findings(&self, task: impl Fn(SessionId) -> String) -> Vec<String> {
+        let surge = self.surge.map(|(age, Excess { task: session, of_mean, .. })| {
+            format!(
+                "{} s ago a round came early, because {} had {of_mean:.1} times the mean load, after a rise in two reports that was unusual for this job",
+                age.as_secs(),
+                task(session)
+            )
+        });
+        let limit = |(session, limit): &(SessionId, TaskLimit)| {
+            format!("{} {limit}: {}", task(*session), limit.evidence())
+        };
+        self.limits.iter().map(limit).chain(surge).collect()
+    }
 }
 
 /// Why the leader does not even out the load of a job.

@@ -15,6 +15,8 @@ const HELD_ROUNDS_MAX: u32 = 3;
 #[derive(Clone, Debug)]
 pub(super) struct RoundSchedule {
     pub(super) next_round: Time,
+    /// Since when a round is due that does not wait for a spike to pass.
+    pub(super) hurried: Option<Time>,
     /// The plan or change in progress. There is only one at a time.
     pending: Option<PendingChange>,
     /// The newest session at the last round.
@@ -41,6 +43,7 @@ impl RoundSchedule {
         Self {
             next_round: if is_urgent(job) { now } else { now + job.spec.balance_every },
             pending: None,
+            hurried: None,
             newest_session: newest_session(&job.assignment),
             rounds_held: 0,
             spike_wait_rounds: 0,
@@ -58,8 +61,17 @@ impl RoundSchedule {
         self.spike_wait_rounds = 0;
     }
 
+    /// Returns true if a round has to begin. A hurried one waits for the change in progress,
+    /// because it could plan nothing meanwhile.
+    pub(super) fn is_due(&self, now: Time) -> bool {
+        self.next_round <= now || self.is_idle() && self.hurried.is_some()
+    }
+
     /// Begins a round, and sets the time of the next one.
     pub(super) fn begin_round(&mut self, now: Time, job: &Job) {
+        if self.is_idle() && self.hurried.take().is_some() {
+            self.end_spike_wait();
+        }
         self.next_round = now + job.spec.balance_every;
         self.newest_session = newest_session(&job.assignment).max(self.newest_session);
     }

@@ -115,6 +115,17 @@ impl Standby {
         (fill == Fill::Early).then_some(until)
     }
 
+    /// Lets all tasks that wait get their share in an early round. Returns when to begin it, if any
+    /// task waits.
+    pub(super) fn shorten_waits(&mut self, now: Time, job: &Job) -> Option<Time> {
+        if self.waiting.is_empty() || job.spec.return_slices {
+            return None;
+        }
+        let soon = now + EARLY_FILL_AFTER;
+        self.waiting.values_mut().for_each(|until| *until = soon.min(*until));
+        Some(soon)
+    }
+
     /// Returns until when load is not evened out: the end of the first wait, if it is still ahead.
     pub(super) fn holds_until(&self, now: Time) -> Option<Time> {
         let until = self.waiting.values().copied().min()?.min(self.last_fill + HOLD_MAX);

@@ -12,25 +12,47 @@
 //!   cause. So the next attempt waits twice as long, or keys would swing back and forth.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use crate::caller::replica_choice::ejections_max;
+use crate::leader::performance::evidence::{Evidence, LENGTH_MAX};
 use crate::leader::performance::reading::{Reading, median};
 use crate::model::assignment::Assignment;
 use crate::model::key_hash::SliceKey;
 use crate::model::task::SessionId;
 
+/// Why a task was ejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FailureEvidence {
+    /// How long it has failed before that.
+    pub span: Duration,
+    /// Its failing keys in the last sample.
+    pub failing_keys: usize,
+    /// All of its keys in that sample.
+    pub keys: usize,
+}
+
 /// The ejections of a job's tasks.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ejection {
-    /// For how many periods in a row each task has failed. A period counts by its share of
-    /// failures.
-    suspected: BTreeMap<SessionId, f64>,
-    /// The weight of each ejected task.
-    ejected: BTreeMap<SessionId, f64>,
+    /// That a task fails, for each task that has done so in its last reading.
+    suspected: BTreeMap<SessionId, Evidence>,
+    /// That the median task fails.
+    shared_fault: Evidence,
+    ejected: BTreeMap<SessionId, EjectedTask>,
     /// The keys that failed before an ejection and have not worked since, each with that task.
-    evidence: BTreeMap<SliceKey, SessionId>,
+    blamed_keys: BTreeMap<SliceKey, SessionId>,
     /// How often ejections were undone since all tasks last worked.
     setbacks: u32,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct EjectedTask {
+    weight: f64,
+    evidence: FailureEvidence,
+    /// A key that has failed in its last reading with any keys. Such a task has so few requests
+    /// that two keys rarely come in one reading.
+    last_failed: Option<SliceKey>,
 }
 
 impl Ejection {
@@ -39,41 +61,52 @@ impl Ejection {
         self.ejected.retain(|task, _| assignment.serving_tasks().any(|it| it.session == *task));
     }
 
-    /// Takes the readings of a period that was `elapsed_periods` times as long as usual.
-    pub(super) fn judge(&mut self, readings: &[Reading], elapsed_periods: f64) {
+    /// Takes the readings of a period of this `length`. Returns true if it ejects a task.
+    pub(super) fn judge(&mut self, readings: &[Reading], length: Duration) -> bool {
         // A task that is readmitted below has had too few keys in this period to be a peer.
         let is_peer = |it: &&Reading| it.votes > 0 && !self.ejected.contains_key(&it.task);
         let peers = Peers::of(readings.iter().filter(is_peer));
-        self.readmit(readings, elapsed_periods);
-        let is_shared = median(&peers.failure_rates).is_some_and(|rate| rate >= SHARED_ABOVE);
-        if is_shared && !self.ejected.is_empty() {
+        self.readmit(readings, length);
+
+        if median(&peers.failure_rates).is_some_and(|rate| rate >= SHARED_ABOVE) {
+            self.shared_fault.add(length, SHARED_WAIT);
+        } else {
+            self.shared_fault = Evidence::default();
+        }
+        if self.shared_fault.is_conclusive() && !self.ejected.is_empty() {
             self.ejected.clear();
             self.setbacks = SETBACKS_MAX.min(self.setbacks + 1);
         } else if readings.iter().all(|it| it.failure_rate() < SHARED_ABOVE) {
             self.setbacks = 0;
         }
+
         for key in readings.iter().flat_map(|it| &it.good_keys) {
-            self.evidence.remove(key);
+            self.blamed_keys.remove(key);
         }
-        self.eject_broken(&peers, ejections_max(readings.len()));
+        let ejected_before = self.ejected.len();
+        let pending = readings.iter().filter(|it| it.is_pending);
+        let kept: Vec<_> = pending.filter_map(|it| self.suspected.remove_entry(&it.task)).collect();
+        self.eject_broken(&peers, length, ejections_max(readings.len()));
+        self.suspected.extend(kept);
+        self.ejected.len() > ejected_before
     }
 
     /// Returns the part of a task's capacity that counts, if it is ejected.
-    pub(super) fn weight_of(&self, session: SessionId) -> Option<f64> {
-        self.ejected.get(&session).copied()
+    pub(super) fn weight_of(&self, session: SessionId) -> Option<(f64, FailureEvidence)> {
+        self.ejected.get(&session).map(|it| (it.weight, it.evidence))
     }
 
-    /// Returns the ejected tasks whose weight has hardly grown. A good period would raise it more.
+    /// Returns the ejected tasks whose weight has hardly grown. Good responses would raise it more.
     pub(super) fn broken_tasks(&self) -> impl Iterator<Item = SessionId> {
-        self.ejected.iter().filter(|(_, weight)| **weight < PROBE_WEIGHT * GROWTH).map(|it| *it.0)
+        self.ejected.iter().filter(|(_, it)| it.weight < PROBE_WEIGHT * GROWTH).map(|it| *it.0)
     }
 
     /// Lets the weights of ejected tasks recover, and ends the ejections that are over.
-    fn readmit(&mut self, readings: &[Reading], elapsed_periods: f64) {
-        self.ejected.retain(|task, weight| {
-            let own = readings.iter().find(|reading| reading.task == *task);
-            *weight = own.map_or(1.0, |own| next_weight(*weight, own, elapsed_periods));
-            *weight < 1.0
+    fn readmit(&mut self, readings: &[Reading], length: Duration) {
+        self.ejected.retain(|task, ejected| {
+            let Some(own) = readings.iter().find(|it| it.task == *task) else { return false };
+            ejected.update(own, length);
+            ejected.weight < 1.0
         });
         // Healthy tasks may have left.
         while self.ejected.len() > ejections_max(readings.len()) {
@@ -81,47 +114,80 @@ impl Ejection {
         }
     }
 
-    fn eject_broken(&mut self, peers: &Peers<'_>, ejected_max: usize) {
+    fn eject_broken(&mut self, peers: &Peers<'_>, length: Duration, ejected_max: usize) {
         let mut suspects = Vec::new();
         for &own in &peers.readings {
-            if let Some(rate) = self.fair_failure_rate(own)
-                && peers.is_broken(own, rate)
-            {
-                suspects.push((own, self.suspected.get(&own.task).unwrap_or(&0.0) + rate));
+            let Some((keys, rate)) = self.fair_failure_rate(own) else { continue };
+            if peers.is_broken(own, rate) {
+                let wait = peers.wait_for(own, keys, rate, length).max(self.backoff()) + own.lead;
+                let mut evidence = self.suspected.get(&own.task).copied().unwrap_or_default();
+                evidence.add(length, wait.div_f64(rate));
+                suspects.push((own, evidence));
             }
         }
+
         // If there is no room for all of them, the worst go first.
-        suspects.sort_by(|(_, one), (_, other)| other.total_cmp(one));
+        suspects.sort_by(|(_, one), (_, other)| other.sum().total_cmp(&one.sum()));
         self.suspected.clear();
-        let periods_min = EJECT_AFTER_PERIODS * f64::from(1_u32 << self.setbacks);
-        for (own, periods) in suspects {
-            if periods >= periods_min && self.ejected.len() < ejected_max {
-                self.eject(own);
+        for (own, evidence) in suspects {
+            if evidence.is_conclusive() && self.ejected.len() < ejected_max {
+                self.eject(own, evidence.span());
             } else {
-                self.suspected.insert(own.task, periods);
+                self.suspected.insert(own.task, evidence);
             }
         }
     }
 
-    fn eject(&mut self, own: &Reading) {
-        self.ejected.insert(own.task, PROBE_WEIGHT);
+    /// Returns the shortest wait before an ejection, which doubles with each setback.
+    fn backoff(&self) -> Duration {
+        if self.setbacks == 0 { Duration::ZERO } else { DOUBTFUL_WAIT * (1 << self.setbacks) }
+    }
+
+    fn eject(&mut self, own: &Reading, span: Duration) {
+        let evidence =
+            FailureEvidence { span, failing_keys: own.failing_keys.len(), keys: own.votes };
+        let last_failed = own.failing_keys.keys().next().copied();
+        let ejected = EjectedTask { weight: PROBE_WEIGHT, evidence, last_failed };
+        self.ejected.insert(own.task, ejected);
         // Keys that never get another request would stay for ever.
-        while self.evidence.len() > EVIDENCE_MAX {
-            self.evidence.pop_first();
+        while self.blamed_keys.len() > BLAMED_KEYS_MAX {
+            self.blamed_keys.pop_first();
         }
         for key in own.failing_keys.keys() {
-            self.evidence.entry(*key).or_insert(own.task);
+            self.blamed_keys.entry(*key).or_insert(own.task);
         }
     }
 
-    /// Returns a task's share of failures, without the failing keys that have ejected another task.
-    /// `None` if too few failing keys are left.
-    fn fair_failure_rate(&self, own: &Reading) -> Option<f64> {
-        let is_used = |key: &SliceKey| self.evidence.get(key).is_some_and(|task| *task != own.task);
+    /// Returns a task's failing keys and its share of failures, without the failing keys that have
+    /// ejected another task. `None` if too few failing keys are left.
+    fn fair_failure_rate(&self, own: &Reading) -> Option<(usize, f64)> {
+        let is_used =
+            |key: &SliceKey| self.blamed_keys.get(key).is_some_and(|task| *task != own.task);
         let counted = own.failing_keys.iter().filter(|(key, _)| !is_used(key));
         let shares: Vec<f64> = counted.map(|(_, share)| *share).collect();
         let votes = own.votes - (own.failing_keys.len() - shares.len());
-        (shares.len() >= KEYS_MIN).then(|| shares.iter().sum::<f64>() / votes as f64)
+        (shares.len() >= KEYS_MIN)
+            .then(|| (shares.len(), shares.iter().sum::<f64>() / votes as f64))
+    }
+}
+
+impl EjectedTask {
+    /// Sets the weight after a reading of this `length`.
+    fn update(&mut self, own: &Reading, length: Duration) {
+        let grow = |growth: f64| self.weight * growth.powf(length.div_duration_f64(GROWTH_EVERY));
+        let failed = own.failure_rate();
+        let other_key =
+            own.failing_keys.keys().any(|key| self.last_failed.is_some_and(|it| it != *key));
+        self.weight = match own.votes {
+            0 if self.last_failed.is_some() => grow(GROWTH_WHILE_IDLE),
+            _ if failed <= SHARED_ABOVE => grow(GROWTH),
+            _ if own.failing_keys.len() < KEYS_MIN && !other_key => grow(GROWTH_IN_DOUBT),
+            _ => PROBE_WEIGHT.max(self.weight * (1.0 - failed)),
+        };
+        if own.votes > 0 {
+            self.last_failed =
+                own.failing_keys.keys().next().copied().filter(|_| failed > SHARED_ABOVE);
+        }
     }
 }
 
@@ -130,9 +196,10 @@ struct Peers<'a> {
     readings: Vec<&'a Reading>,
     votes: usize,
     busy_seconds: f64,
-    /// These two have a value for each task, and are sorted.
+    /// These three have a value for each task, and are sorted.
     failure_rates: Vec<f64>,
     requests: Vec<f64>,
+    throughputs: Vec<f64>,
 }
 
 impl<'a> Peers<'a> {
@@ -148,6 +215,7 @@ impl<'a> Peers<'a> {
             busy_seconds: readings.iter().map(|it| it.busy_seconds()).sum(),
             failure_rates: sorted(Reading::failure_rate),
             requests: sorted(Reading::requests),
+            throughputs: sorted(Reading::throughput),
             readings,
         }
     }
@@ -160,6 +228,30 @@ impl<'a> Peers<'a> {
         }
         let shared = median_without(&self.failure_rates, own.failure_rate());
         shared < SHARED_ABOVE && rate > 2.0 * shared + FAILING_ABOVE && !self.is_full(own)
+    }
+
+    /// Returns how long a task would have to fail all requests. This many of its keys fail at this
+    /// `rate`, in a reading of this `length`.
+    fn wait_for(
+        &self,
+        own: &Reading,
+        failing_keys: usize,
+        rate: f64,
+        length: Duration,
+    ) -> Duration {
+        // After a stall, a task refuses all requests until its queue has room again.
+        if own.is_mostly_unavailable() {
+            return DOUBTFUL_WAIT;
+        }
+        // Clients repeat quick errors at once, so a short burst can make up most of a sample. The
+        // good responses that are missing tell how much of the time it has taken.
+        let usual = median_without(&self.throughputs, own.throughput());
+        let missing = 1.0 - own.throughput() / usual;
+        // A few keys may all be bad.
+        let certainty = (failing_keys as f64 / KEYS_CERTAIN).min(1.0) * (missing / rate).min(1.0);
+
+        let shortest = WAIT_MIN.max(length.min(LENGTH_MAX).mul_f64(READING_SHARE_MIN));
+        shortest.div_f64(certainty.max(shortest.div_duration_f64(DOUBTFUL_WAIT)))
     }
 
     /// Returns true if load explains a task's failures. It then counts as slow, and keeps as many
@@ -182,24 +274,24 @@ fn median_without(sorted: &[f64], own: f64) -> f64 {
     if sorted[middle] < own { sorted[middle] } else { sorted[middle + 1] }
 }
 
-/// Returns the weight of an ejected task after a period.
-fn next_weight(weight: f64, own: &Reading, elapsed_periods: f64) -> f64 {
-    let failed = own.failure_rate();
-    match own.votes {
-        0 => weight * GROWTH_WHILE_IDLE.powf(elapsed_periods),
-        _ if failed <= SHARED_ABOVE => weight * GROWTH.powf(elapsed_periods),
-        _ if own.failing_keys.len() < KEYS_MIN => weight * GROWTH_IN_DOUBT.powf(elapsed_periods),
-        _ => PROBE_WEIGHT.max(weight * (1.0 - failed)),
-    }
-}
-
-/// A task must fail for this many periods. Shorter failures end before moves would pay off.
-const EJECT_AFTER_PERIODS: f64 = 1.5;
+/// A task has to fail all requests for this long, which is most of one report. Shorter failures end
+/// before moves would pay off.
+const WAIT_MIN: Duration = Duration::from_secs(4);
+/// The failures also have to fill this share of a reading, which is longer in a quiet job.
+const READING_SHARE_MIN: f64 = 0.8;
+/// With fewer failing keys, the wait is longer.
+const KEYS_CERTAIN: f64 = 6.0;
+/// The wait if the failures may have another cause. A full queue drains within this time.
+const DOUBTFUL_WAIT: Duration = Duration::from_secs(16);
+/// The median task has to fail for this long. The moves of an ejection may fill its queue briefly.
+const SHARED_WAIT: Duration = Duration::from_secs(9);
+/// The weight of an ejected task grows by one of the factors below in this time.
+const GROWTH_EVERY: Duration = Duration::from_secs(10);
 /// An ejected task keeps this weight, so that it gets enough requests to show its recovery.
-const PROBE_WEIGHT: f64 = 0.03;
-/// The growth of the weight in a good period. It is full again after nine of them.
-const GROWTH: f64 = 1.5;
-/// The growth without requests. The task needs keys to prove itself.
+const PROBE_WEIGHT: f64 = 0.01;
+/// The growth while the task works. Its weight is full again after 100 s.
+const GROWTH: f64 = 1.6;
+/// The growth without requests since a failure. The task needs keys to prove itself.
 const GROWTH_WHILE_IDLE: f64 = 1.25;
 /// The growth while a single key fails. That key may be at fault, and must not keep the task empty.
 const GROWTH_IN_DOUBT: f64 = 1.05;
@@ -216,7 +308,7 @@ const ONLY_FAILURES_FROM: f64 = 0.9;
 /// Smaller differences remain after balancing.
 const FLOODED_ABOVE: f64 = 1.5;
 /// The most keys that are remembered from earlier ejections. One ejection adds up to 64.
-const EVIDENCE_MAX: usize = 4_096;
+const BLAMED_KEYS_MAX: usize = 4_096;
 /// After this many setbacks, the wait before an ejection has grown to four minutes.
 const SETBACKS_MAX: u32 = 4;
 

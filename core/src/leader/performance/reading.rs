@@ -16,6 +16,11 @@ pub(super) struct Reading {
     /// The task's declared capacity.
     pub(super) capacity: f64,
     sample: TaskAnswers,
+    /// How much later than those of the median task its responses may be. A fault that hits all
+    /// tasks can look like this task's own for as long.
+    pub(super) lead: Duration,
+    /// Whether it is empty only because the task's report comes a little later.
+    pub(super) is_pending: bool,
     /// The median time of each key that counts towards the task's speed, sorted.
     pub(super) times: Vec<Duration>,
     /// The number of keys.
@@ -38,6 +43,8 @@ impl Reading {
             task: task.session,
             capacity: f64::from(task.info.capacity.thousandths()) / 1_000.0,
             sample,
+            lead: Duration::ZERO,
+            is_pending: false,
             times: Vec::new(),
             votes: 0,
             failing_keys: BTreeMap::new(),
@@ -49,7 +56,7 @@ impl Reading {
             let timed =
                 of_key.iter().filter(|it| it.kind != AnswerKind::Untimed && measures_speed(it));
             reading.times.extend(median(&timed.filter_map(work_time).collect::<Vec<_>>()));
-            let failed = of_key.iter().filter(|answer| answer.kind == AnswerKind::Failed).count();
+            let failed = of_key.iter().filter(|answer| answer.kind.is_failure()).count();
             reading.votes += 1;
             if failed > 0 {
                 reading.failing_keys.insert(group(&of_key[0]), failed as f64 / of_key.len() as f64);
@@ -65,7 +72,7 @@ impl Reading {
 
     /// Returns the median time of the good responses.
     pub(super) fn latency(&self) -> Option<Duration> {
-        let good = self.sample.answers().iter().filter(|answer| answer.kind != AnswerKind::Failed);
+        let good = self.sample.answers().iter().filter(|answer| !answer.kind.is_failure());
         let mut times: Vec<Duration> = good.map(|answer| answer.took).collect();
         times.sort_unstable();
         median(&times)
@@ -74,7 +81,7 @@ impl Reading {
     /// Returns the share of the responses that failed.
     pub(super) fn failures(&self) -> Option<Ratio> {
         let answers = self.sample.answers();
-        let failed = answers.iter().filter(|answer| answer.kind == AnswerKind::Failed).count();
+        let failed = answers.iter().filter(|answer| answer.kind.is_failure()).count();
         (failed * 1_000_000).checked_div(answers.len()).map(|it| Ratio::from_millionths(it as u32))
     }
 
@@ -85,13 +92,26 @@ impl Reading {
 
     /// Returns true if most failures have taken as long as a timeout.
     pub(super) fn has_mostly_late_failures(&self) -> bool {
-        let failures = self.sample.answers().iter().filter(|it| it.kind == AnswerKind::Failed);
+        let failures = self.sample.answers().iter().filter(|it| it.kind.is_failure());
         2 * failures.clone().filter_map(work_time).count() > failures.count()
+    }
+
+    /// Returns true if most failures say that the task is unavailable.
+    pub(super) fn is_mostly_unavailable(&self) -> bool {
+        let failures = self.sample.answers().iter().filter(|it| it.kind.is_failure());
+        2 * failures.clone().filter(|it| it.kind == AnswerKind::Unavailable).count()
+            > failures.count()
     }
 
     /// Returns the number of responses, scaled to an ordinary task.
     pub(super) fn requests(&self) -> f64 {
         self.sample.total() as f64 / self.capacity
+    }
+
+    /// Returns the number of good responses, scaled to an ordinary task.
+    pub(super) fn throughput(&self) -> f64 {
+        let failed = self.failures().map_or(0.0, |it| f64::from(it.millionths()) / 1e6);
+        self.requests() * (1.0 - failed)
     }
 
     /// Returns the seconds that the task has spent on responses, scaled to an ordinary task.
@@ -100,7 +120,7 @@ impl Reading {
         let mut times: Vec<Duration> = answers.iter().filter_map(work_time).collect();
         times.sort_unstable();
         let poll = long_poll_threshold(&times);
-        let work = answers.iter().filter(|it| it.took <= poll || it.kind == AnswerKind::Failed);
+        let work = answers.iter().filter(|it| it.took <= poll || it.kind.is_failure());
         let seconds: f64 = work.filter_map(work_time).map(|time| time.as_secs_f64()).sum();
         seconds * self.sample.total() as f64 / answers.len().max(1) as f64 / self.capacity
     }
@@ -109,7 +129,7 @@ impl Reading {
 /// Returns the time of a response, unless it is a quick failure. That would make a broken task look
 /// fast.
 fn work_time(answer: &Answer) -> Option<Duration> {
-    Some(answer.took).filter(|took| answer.kind != AnswerKind::Failed || *took >= TIMEOUT_MIN)
+    Some(answer.took).filter(|took| !answer.kind.is_failure() || *took >= TIMEOUT_MIN)
 }
 
 /// Returns the time above which a response is a long poll.

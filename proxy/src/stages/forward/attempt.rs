@@ -114,7 +114,9 @@ pub(crate) async fn exchange(
                     worker.pool.give_back_unread(response.into_body(), checkout);
                     return Err(error);
                 }
-                record_response(forwarded, target, began, kind);
+                if let Some(kind) = kind {
+                    record_response(forwarded, target, began, kind);
+                }
                 checkout.until = forwarded.deadline;
                 return message::accept(response, checkout, forwarded.upgrade());
             }
@@ -160,12 +162,12 @@ pub(crate) async fn exchange(
 }
 
 /// Removes the task's reports of load and cost from a response, and records them. Returns how the
-/// balancer counts the response.
+/// balancer counts the response, if at all.
 fn take_reports(
     forwarded: &ForwardedRequest<'_>,
     target: &RequestTarget,
     response: &mut Response<ResponseBody>,
-) -> AnswerKind {
+) -> Option<AnswerKind> {
     if let Some(load) = message::load(response) {
         forwarded.admitted.job.owners.record_load(target, load);
     }

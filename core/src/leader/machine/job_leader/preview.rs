@@ -49,6 +49,7 @@ impl JobLeader {
             Some(_) if !round.fresh => round.emergencies_only(),
             _ => round,
         });
-        NextRound { round, hold, due, limits: self.performance.limits().collect() }
+        let limits = self.performance.limits().collect();
+        NextRound { round, hold, due, limits, surge: self.loads.recent_surge(now) }
     }
 }

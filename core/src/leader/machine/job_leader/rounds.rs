@@ -35,10 +35,7 @@ impl JobLeader {
         out.extend(overrides.map(LeaderAction::Propose));
 
         self.loads.update_forecast(now, &job.assignment);
-        if self.performance.judge(now, job, self.loads.caller_reports.totals.tasks_name_costs) {
-            // A weight changes only after several periods, so the excess is no spike.
-            self.rounds.end_spike_wait();
-        }
+        self.review_silent_job(now, job);
         self.forget_declines_of_broken_tasks(&job.assignment);
         self.loads.update_hints(job, &self.performance);
 
@@ -47,6 +44,7 @@ impl JobLeader {
             let even_out = self.balance_hold(now, job).is_none();
             if even_out {
                 self.standby.note_filled(now);
+                self.performance.note_round();
             }
             self.plan(now, job, even_out, out);
         }

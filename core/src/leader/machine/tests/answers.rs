@@ -6,7 +6,7 @@ use crate::leader::caller_reports::{CallerId, CallerReport};
 use crate::leader::machine::tests::{Scene, even, holder, kv};
 use crate::leader::performance::TaskLimit;
 use crate::log::command::Command;
-use crate::model::answers::AnswerKind::{Failed, Timed, Untimed};
+use crate::model::answers::AnswerKind::{Failed, Timed, Unavailable, Untimed};
 use crate::model::answers::{Answer, AnswerKind, CallerAnswers};
 use crate::model::key_hash::SliceKey;
 use crate::model::region::REGION;
@@ -15,14 +15,16 @@ use crate::model::spec::{BalanceBy, JobSpec};
 use crate::model::task::{Capacity, SessionId, TaskInfo};
 
 /// The kind of an answer and its milliseconds, by the numbers of its task and its key.
-type Behaviour = fn(u64, u64) -> (AnswerKind, u64);
+pub(super) type Behaviour = fn(u64, u64) -> (AnswerKind, u64);
 
-const WELL: (AnswerKind, u64) = (Timed, 50);
-const FIRST_FAILS: Behaviour = |task, _| if task == 1 { (Failed, 50) } else { WELL };
-const FIRST_IS_SLOW: Behaviour = |task, _| if task == 1 { (Timed, 200) } else { WELL };
+pub(super) const WELL: (AnswerKind, u64) = (Timed, 50);
+pub(super) const FIRST_FAILS: Behaviour = |task, _| if task == 1 { (Failed, 50) } else { WELL };
+pub(super) const FIRST_IS_FULL: Behaviour =
+    |task, _| if task == 1 { (Unavailable, 1) } else { WELL };
+pub(super) const FIRST_IS_SLOW: Behaviour = |task, _| if task == 1 { (Timed, 200) } else { WELL };
 
 /// Starts four tasks. `first` changes the first one.
-fn start(first: fn(&mut TaskInfo)) -> Scene {
+pub(super) fn start(first: fn(&mut TaskInfo)) -> Scene {
     start_tasks(4, first)
 }
 
@@ -32,12 +34,12 @@ fn start_tasks(count: u64, first: fn(&mut TaskInfo)) -> Scene {
     first(&mut info);
     scene.join(info);
     (2..=count).for_each(|id| _ = scene.register(id));
-    ask(&mut scene, 40, |_, _| WELL);
+    ask(&mut scene, 60, |_, _| WELL);
     scene
 }
 
 /// Asks for 200 keys every five seconds.
-fn ask(scene: &mut Scene, seconds: u64, behaviour: Behaviour) {
+pub(super) fn ask(scene: &mut Scene, seconds: u64, behaviour: Behaviour) {
     for _ in 0..seconds / 5 {
         let answer = |number: u64| {
             let key = SliceKey::of(&number.to_le_bytes());
@@ -51,7 +53,7 @@ fn ask(scene: &mut Scene, seconds: u64, behaviour: Behaviour) {
 }
 
 /// Reports the answers of five seconds. Another caller reports none.
-fn report(scene: &mut Scene, answers: Vec<Answer>) {
+pub(super) fn report(scene: &mut Scene, answers: Vec<Answer>) {
     let total = answers.len() as u64;
     let answers = CallerAnswers::new(answers, total);
     let empty = |caller| CallerReport::empty(CallerId(caller), Duration::from_secs(5));
@@ -61,7 +63,7 @@ fn report(scene: &mut Scene, answers: Vec<Answer>) {
     scene.pass(5, &[], even);
 }
 
-fn limits(scene: &Scene) -> String {
+pub(super) fn limits(scene: &Scene) -> String {
     let limit = |task| scene.leader.performance_of(&kv(), SessionId(task)).limit;
     (1..=4).filter_map(|task| Some(format!("t{task} {}", limit(task)?))).collect()
 }
@@ -69,17 +71,17 @@ fn limits(scene: &Scene) -> String {
 /// Returns the numbers of the ejected tasks, out of six.
 fn ejected(scene: &Scene) -> Vec<u64> {
     let limit = |task| scene.leader.performance_of(&kv(), SessionId(task)).limit;
-    (1..=6).filter(|task| matches!(limit(*task), Some(TaskLimit::Failing(_)))).collect()
+    (1..=6).filter(|task| matches!(limit(*task), Some(TaskLimit::Failing(..)))).collect()
 }
 
 #[test]
 fn only_a_task_that_alone_is_slow_or_fails_gets_fewer_keys() {
     let slow = |times| format!("t1 answers {times} times more slowly, so it has fewer keys");
-    let ejected = "t1 failed while the other tasks did not, so it has 3 % of its share of the keys";
+    let ejected = "t1 failed while the other tasks did not, so it has 1 % of its share of the keys";
     let cases: [(&str, Behaviour, &str); 13] = [
         ("slow", FIRST_IS_SLOW, &slow("2.8")),
         ("broken", FIRST_FAILS, ejected),
-        ("for ever", |task, _| (Timed, if task == 1 { u64::MAX } else { 0 }), &slow("8.0")),
+        ("for ever", |task, _| (Timed, if task == 1 { u64::MAX } else { 0 }), &slow("2.0")),
         ("timeouts", |task, _| if task == 1 { (Failed, 30_000) } else { WELL }, ejected),
         (
             "full",
@@ -194,7 +196,7 @@ fn a_hiccup_moves_nothing_and_a_repaired_task_earns_its_share_back() {
         ask(&mut scene, seconds, behaviour);
         scene.keys_of(SessionId(1))
     };
-    assert!(keys_after(10, FIRST_FAILS) > 0.2 && keys_after(10, |_, _| WELL) > 0.2);
+    assert!(keys_after(10, FIRST_IS_FULL) > 0.2 && keys_after(10, |_, _| WELL) > 0.2);
     assert!(keys_after(30, FIRST_FAILS) < 0.02);
     assert!(keys_after(120, |_, _| WELL) > 0.2);
 }

@@ -24,6 +24,7 @@ mod sockets;
 mod health;
 mod stores;
 mod answers;
+mod evidence;
 mod reloads;
 
 use std::collections::BTreeSet;
