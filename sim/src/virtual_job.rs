@@ -154,6 +154,15 @@ impl VirtualJob {
         self.state.jobs[&self.name].churn
     }
 
+    /// Returns the evidence on which the leader has acted, in the words of `mandoline explain`.
+    pub fn findings(&mut self) -> Vec<String> {
+        let next = self.leader.next_round(self.now, &self.state, &self.name);
+        let tasks = &self.assignment().tasks;
+        let name =
+            |session| tasks.get(&session).map_or_else(String::new, |it| it.info.name.to_string());
+        next.expect("the job is never deleted").findings(name)
+    }
+
     /// Registers a new process of the task with this number.
     pub fn join(&mut self, task: u32) -> SessionId {
         self.serial += 1;

@@ -44,6 +44,11 @@ pub trait Balancer {
 
     /// Returns the tasks of all keys.
     fn layout(&self) -> Layout;
+
+    /// Describes the evidence on which the balancer has acted. Rings have none.
+    fn findings(&mut self) -> Vec<String> {
+        Vec::new()
+    }
 }
 
 /// The response of a task, on its way to a caller.
@@ -55,8 +60,8 @@ pub struct TaskResponse {
     pub task: u32,
     /// The time that the task took.
     pub took: Duration,
-    /// Whether the response is an error of the task.
-    pub has_failed: bool,
+    /// What the response says about the task.
+    pub kind: AnswerKind,
     /// The number of the caller.
     pub caller: usize,
     /// The time on the link between the two.
@@ -107,9 +112,8 @@ impl Balancer for JobBalancer {
     }
 
     fn record_response(&mut self, response: &TaskResponse) {
-        let TaskResponse { key, took, has_failed, caller, delay, .. } = *response;
+        let TaskResponse { key, took, kind, caller, delay, .. } = *response;
         if let Some((&task, _)) = self.tasks.iter().find(|(_, task)| **task == response.task) {
-            let kind = if has_failed { AnswerKind::Failed } else { AnswerKind::Timed };
             self.job.answer(Answer { key, task, took, kind }, caller, delay);
         }
     }
@@ -124,6 +128,10 @@ impl Balancer for JobBalancer {
         self.job.assignment().slices.map(|_, assigned| {
             assigned.replicas.as_slice().iter().map(|it| self.tasks[&it.session]).collect()
         })
+    }
+
+    fn findings(&mut self) -> Vec<String> {
+        self.job.findings()
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mandoline_core::model::answers::AnswerKind;
 use mandoline_core::model::key_hash::SliceKey;
 
 use crate::cache_service::balancer::{Balancer, TaskResponse};
@@ -66,7 +67,8 @@ impl CacheService {
         if let Some(took) = took {
             *self.tally.times.entry(task).or_default() += took;
             let delay = Duration::ZERO;
-            let response = TaskResponse { key, task, took, has_failed: false, caller: 0, delay };
+            let response =
+                TaskResponse { key, task, took, kind: AnswerKind::Timed, caller: 0, delay };
             self.balancer.record_response(&response);
         }
     }

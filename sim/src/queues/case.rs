@@ -18,6 +18,8 @@ pub struct QueueCase {
     pub(super) work: (f64, f64),
     /// The requests in a second, at each time.
     pub(super) rate: fn(f64) -> f64,
+    /// The share of the requests that go to one further key, from the change on.
+    pub(super) hot_share: f64,
     /// The times at which a task starts, or stops if it runs.
     pub(super) switches: &'static [(u32, u32)],
     /// What happens to a request after the change.
@@ -47,6 +49,8 @@ pub(super) enum Trouble {
     Wait(f64),
     /// Its response takes this long to reach the caller.
     Link(f64),
+    /// Its server stands still until this time.
+    Pause(f64),
     /// It waits for up to 25 s, and needs no work.
     Poll,
     /// It fails at once.
@@ -62,6 +66,7 @@ impl QueueCase {
         work: (0.25, 0.6),
         rate: |_| 15.0,
         switches: &[],
+        hot_share: 0.0,
         trouble: |_| None,
     };
     const TENANTS: Self = Self { keys: (20, 0.8), work: (0.3, 1.5), ..Self::USUAL };
@@ -102,6 +107,12 @@ impl QueueCase {
                 |it| (it.task == 0 && it.at < 120.0).then_some(Error),
             ),
             uniform.with("costly", |_| 18.0, |it| (it.key < 6).then_some(Slow(20.0))),
+            Self {
+                name: "hot-key",
+                rate: |at| if at < 0.0 { 15.0 } else { 20.0 },
+                hot_share: 0.25,
+                ..Self::USUAL
+            },
         ]
     }
 
@@ -125,6 +136,11 @@ impl QueueCase {
                 ],
                 ..Self::DEPLOYED
             },
+            Self { switches: &[(0, 0), (1, 0)], ..Self::USUAL }.with(
+                "slow-start",
+                |_| 15.0,
+                |it| (it.task == 0).then_some(Trouble::Slow(3.0)),
+            ),
             Self {
                 name: "deploy",
                 rate: |_| 19.0,
@@ -136,16 +152,30 @@ impl QueueCase {
 
     /// Returns the cases in which responses are slow or fail, but moves do not help.
     fn traps() -> Vec<Self> {
-        use Trouble::{Error, Link, Poll, Slow, Wait};
+        use Trouble::{Error, Link, Pause, Poll, Slow, Wait};
         let stall = |it: &Request| {
             (it.at % 60.0 < 3.0 && it.task == it.at as u32 / 60 % 4).then_some(Slow(20.0))
+        };
+        let pause = |it: &Request| {
+            // A pause meets the reports at another point each time.
+            let end = (it.at / 41.0).floor() * 41.0 + 2.0;
+            (it.at < end && it.task == it.at as u32 / 41 % 4).then_some(Pause(end))
         };
         // A Pareto distribution with a mean of 1.
         let heavy_tail = |it: &Request| Some(Slow((1.0 - it.luck).powf(-1.0 / 1.5) / 3.0));
         let cold = Self { work: (0.2, 2.0), switches: &[(0, 4)], ..Self::USUAL };
         let small_caches = Self { keys: (480, 0.7), work: (0.02, 1.6), ..Self::USUAL };
+        let zipf = Self {
+            tasks: 5,
+            keys: (3_000, 0.99),
+            cache_keys: 200,
+            work: (0.2, 0.6),
+            ..Self::USUAL
+        };
         vec![
             Self::USUAL,
+            zipf.with("zipf", |_| 20.0, |_| None),
+            Self::USUAL.with("quiet", |_| 0.5, |_| None),
             Self::USUAL.with("full", |_| 27.0, |_| None),
             Self::USUAL.with("overload", |_| 36.0, |_| None),
             Self { name: "huge-key", keys: (300, 1.8), ..Self::USUAL },
@@ -155,6 +185,7 @@ impl QueueCase {
             Self::USUAL.with("database", |_| 15.0, |it| (it.at < 120.0).then_some(Slow(2.5))),
             cold.with("cold", |_| 20.0, |_| None),
             small_caches.with("small-caches", |_| 20.0, |_| None),
+            Self::USUAL.with("pauses", |_| 20.0, pause),
             Self::USUAL.with("stalls", |_| 15.0, stall),
             Self::USUAL.with("heavy-tail", |_| 15.0, heavy_tail),
             Self::TENANTS.with("bad-tenant", |_| 15.0, |it| (it.key == 0).then_some(Error)),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
+use mandoline_core::model::answers::AnswerKind;
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::spec::{BalanceBy, Consistency, JobSpec};
 use rand::{RngExt, SeedableRng};
@@ -35,6 +36,11 @@ pub struct QueueFigures {
     pub policy: &'static str,
     /// The share of the requests that failed.
     pub failed: f64,
+    /// The same in the first two minutes after the change.
+    pub failed_early: f64,
+    /// The seconds from the change until the task in trouble has lost a third of its load, apart
+    /// from a hot key. `None` unless that happens in each run.
+    pub relief_seconds: Option<f64>,
     /// The share of the served requests that were hits.
     pub hit_rate: f64,
     /// How often the mean key has changed its task since the change.
@@ -43,22 +49,49 @@ pub struct QueueFigures {
     pub last_share: f64,
 }
 
+/// A round that has moved keys.
+#[derive(Clone, Debug, PartialEq, serde::Serialize)]
+pub struct QueueRound {
+    /// The seconds since the change.
+    pub second: u32,
+    /// Each task's share of the load afterwards, apart from a hot key.
+    pub shares: BTreeMap<u32, f64>,
+    /// What the leader had found in the reports.
+    pub evidence: Vec<String>,
+}
+
 impl QueueExperiment {
     /// Returns the figures of Mandoline, of Mandoline with `balance_by: counts`, and of a ring.
     pub fn run(&self, case: &QueueCase) -> [QueueFigures; 3] {
+        [
+            self.mean(case, "mandoline", &|| self.job(self.spec.balance_by)),
+            self.mean(case, "counts", &|| self.job(BalanceBy::Counts)),
+            self.mean(case, "ring", &balancer::ring),
+        ]
+    }
+
+    /// Returns each second after the change in which Mandoline has moved keys, with the first seed.
+    pub fn rounds(&self, case: &QueueCase) -> Vec<QueueRound> {
+        let mut run = CaseRun::new(self, case, self.job(self.spec.balance_by), self.seeds.start);
+        let mut rounds = Vec::new();
+        let mut before = BTreeMap::new();
+        run.serve(|run, second| {
+            let shares = run.shares();
+            if std::mem::replace(&mut before, shares.clone()) != shares && second >= CHANGE_AT {
+                let evidence = run.balancer.findings();
+                rounds.push(QueueRound { second: second - CHANGE_AT, shares, evidence });
+            }
+        });
+        rounds
+    }
+
+    fn job(&self, balance_by: BalanceBy) -> Box<dyn Balancer> {
         let reporters = match self.spec.consistency {
             Consistency::Affinity => Reporters::Callers,
             Consistency::Exclusive => Reporters::Both,
         };
-        let job = |balance_by| {
-            let job = VirtualJob::new(JobSpec { balance_by, ..self.spec.clone() }, reporters);
-            balancer::mandoline(job.with_callers(self.proxies))
-        };
-        [
-            self.mean(case, "mandoline", &|| job(self.spec.balance_by)),
-            self.mean(case, "counts", &|| job(BalanceBy::Counts)),
-            self.mean(case, "ring", &balancer::ring),
-        ]
+        let job = VirtualJob::new(JobSpec { balance_by, ..self.spec.clone() }, reporters);
+        balancer::mandoline(job.with_callers(self.proxies))
     }
 
     fn mean(
@@ -67,13 +100,20 @@ impl QueueExperiment {
         policy: &'static str,
         balancer: &dyn Fn() -> Box<dyn Balancer>,
     ) -> QueueFigures {
-        let run = |seed| CaseRun::new(self, case, balancer(), seed).serve();
+        let run = |seed| {
+            let mut run = CaseRun::new(self, case, balancer(), seed);
+            run.serve(CaseRun::watch_relief);
+            run.tally
+        };
         let runs: Vec<Tally> = self.seeds.clone().map(run).collect();
         let mean =
             |of: &dyn Fn(&Tally) -> f64| runs.iter().map(of).sum::<f64>() / runs.len() as f64;
         QueueFigures {
             policy,
             failed: mean(&|it| it.failures / (it.hits + it.misses + it.failures)),
+            failed_early: mean(&|it| it.early_failures / it.early_requests),
+            relief_seconds: (runs.iter().map(|it| it.relief_seconds).sum::<Option<f64>>())
+                .map(|sum| sum / runs.len() as f64),
             hit_rate: mean(&|it| it.hits / (it.hits + it.misses)),
             moves: mean(&|it| it.moves / case.keys.0 as f64),
             last_share: mean(&|it| it.last_at_first_task / it.last_at_mean_task),
@@ -106,6 +146,12 @@ struct Tally {
     misses: f64,
     failures: f64,
     moves: f64,
+    /// The requests of the first two minutes.
+    early_requests: f64,
+    early_failures: f64,
+    /// The load of the task in trouble, at the change.
+    load_at_change: Option<f64>,
+    relief_seconds: Option<f64>,
     /// The requests of the last minute.
     last_at_first_task: f64,
     last_at_mean_task: f64,
@@ -122,7 +168,8 @@ impl<'a> CaseRun<'a> {
         Self { experiment, case, balancer, seed, servers, keys, responses, tally }
     }
 
-    fn serve(mut self) -> Tally {
+    /// Plays the case, and calls `watch` at the beginning of each second.
+    fn serve(&mut self, mut watch: impl FnMut(&mut Self, u32)) {
         let case = self.case;
         let mut prng = SplitMix64::seed_from_u64(self.seed.into());
         let ranks = Workload::zipf(case.keys.1, case.keys.0).sampler();
@@ -131,16 +178,55 @@ impl<'a> CaseRun<'a> {
         for second in 0..SECONDS {
             let due = case.switches.iter().filter(|(at, _)| CHANGE_AT + at == second);
             due.for_each(|(_, task)| self.switch(*task));
+            watch(self, second);
             let rate = (case.rate)(now - f64::from(CHANGE_AT)) * f64::from(self.experiment.scale);
             while now < f64::from(second + 1) {
-                self.request(now, ranks.draw(&mut prng) - 1, &mut prng);
+                let may_be_hot = case.hot_share > 0.0 && second >= CHANGE_AT;
+                let is_hot = may_be_hot && prng.random_bool(case.hot_share);
+                let rank = if is_hot { case.keys.0 } else { ranks.draw(&mut prng) - 1 };
+                self.request(now, rank, &mut prng);
                 now -= (1.0 - prng.random::<f64>()).ln() / rate;
             }
             let responses = self.responses.remove(&second).unwrap_or_default();
             responses.iter().for_each(|response| self.balancer.record_response(response));
             self.balancer.tick();
         }
-        self.tally
+    }
+
+    /// Notes when the task in trouble has lost a third of its load. That is the owner of the hot
+    /// key, or else the first task.
+    fn watch_relief(&mut self, second: u32) {
+        let QueueCase { keys: (hot_key, _), hot_share, switches, .. } = *self.case;
+        if second < CHANGE_AT || !switches.is_empty() || self.tally.relief_seconds.is_some() {
+            return;
+        }
+        let owner = || self.balancer.layout().get(self.key_of(hot_key)).1[0];
+        let task = if hot_share > 0.0 { owner() } else { 0 };
+        let load = self.shares()[&task];
+        if 3.0 * load <= 2.0 * *self.tally.load_at_change.get_or_insert(load) {
+            self.tally.relief_seconds = Some(f64::from(second - CHANGE_AT));
+        }
+    }
+
+    /// Returns each task's share of the load by the popularity of its keys, which has no noise.
+    fn shares(&self) -> BTreeMap<u32, f64> {
+        let (keys, exponent) = self.case.keys;
+        let layout = self.balancer.layout();
+        let mut shares: BTreeMap<u32, f64> = self.servers.keys().map(|task| (*task, 0.0)).collect();
+        for rank in 0..keys {
+            let owners = layout.get(self.key_of(rank)).1;
+            for task in owners.iter() {
+                let load = (rank as f64 + 1.0).powf(-exponent) / owners.len() as f64;
+                *shares.entry(*task).or_default() += load;
+            }
+        }
+        let total: f64 = shares.values().sum();
+        shares.values_mut().for_each(|share| *share /= total);
+        shares
+    }
+
+    fn key_of(&self, rank: u64) -> SliceKey {
+        SliceKey::of(&(u64::from(self.seed) << 32 | rank).to_le_bytes())
     }
 
     /// Starts a task, or stops it if it runs.
@@ -156,9 +242,9 @@ impl<'a> CaseRun<'a> {
     fn request(&mut self, now: f64, rank: u64, prng: &mut SplitMix64) {
         let (size, luck) = prng.random();
         let caller = prng.random_range(0..self.experiment.proxies);
-        let key = SliceKey::of(&(u64::from(self.seed) << 32 | rank).to_le_bytes());
+        let key = self.key_of(rank);
         let Some(task) = self.balancer.route(key, 1) else {
-            return self.count(now, None, Outcome::Failure);
+            return self.count(now, None, Outcome::Error);
         };
 
         let at = now - f64::from(CHANGE_AT);
@@ -188,7 +274,11 @@ impl<'a> CaseRun<'a> {
             key,
             task,
             took: Duration::from_secs_f64(took),
-            has_failed: outcome == Outcome::Failure,
+            kind: match outcome {
+                Outcome::Hit | Outcome::Miss | Outcome::Poll => AnswerKind::Timed,
+                Outcome::Refusal => AnswerKind::Unavailable,
+                Outcome::Error => AnswerKind::Failed,
+            },
             caller,
             delay: Duration::from_secs_f64(delay),
         });
@@ -200,13 +290,18 @@ impl<'a> CaseRun<'a> {
             self.tally.last_at_first_task += f64::from(task == Some(0));
             self.tally.last_at_mean_task += 1.0 / self.servers.len() as f64;
         }
+        if (0.0..120.0).contains(&(now - f64::from(CHANGE_AT))) && outcome != Outcome::Poll {
+            self.tally.early_requests += 1.0;
+            self.tally.early_failures +=
+                f64::from(matches!(outcome, Outcome::Refusal | Outcome::Error));
+        }
         if now < f64::from(self.case.counts_from()) {
             return;
         }
         match outcome {
             Outcome::Hit => self.tally.hits += 1.0,
             Outcome::Miss => self.tally.misses += 1.0,
-            Outcome::Failure => self.tally.failures += 1.0,
+            Outcome::Refusal | Outcome::Error => self.tally.failures += 1.0,
             Outcome::Poll => {}
         }
     }

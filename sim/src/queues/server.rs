@@ -20,7 +20,9 @@ pub(super) enum Outcome {
     Hit,
     Miss,
     Poll,
-    Failure,
+    /// The queue is full.
+    Refusal,
+    Error,
 }
 
 impl Server {
@@ -41,15 +43,19 @@ impl Server {
         trouble: Option<Trouble>,
     ) -> (Outcome, f64) {
         let (times, wait) = match trouble {
-            Some(Trouble::Error) => return (Outcome::Failure, REFUSAL),
+            Some(Trouble::Error) => return (Outcome::Error, REFUSAL),
             Some(Trouble::Poll) => return (Outcome::Poll, 25.0 * request.size),
             Some(Trouble::Slow(times)) => (times, 0.0),
             Some(Trouble::Wait(wait)) => (1.0, wait),
+            Some(Trouble::Pause(end)) => {
+                self.workers.iter_mut().for_each(|free| *free = free.max(end));
+                (1.0, 0.0)
+            }
             Some(Trouble::Link(_)) | None => (1.0, 0.0),
         };
         self.queue.drain(..self.queue.partition_point(|start| *start <= request.at));
         if self.queue.len() >= QUEUE_PER_WORKER * self.workers.len() {
-            return (Outcome::Failure, REFUSAL);
+            return (Outcome::Refusal, REFUSAL);
         }
         let (outcome, work) = match self.cache.touch(entry) {
             true => (Outcome::Hit, self.work.0),

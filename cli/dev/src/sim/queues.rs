@@ -7,7 +7,7 @@ use clap::Args;
 use mandoline_cli_support::progress::ProgressLine;
 use mandoline_core::model::user_error::UserError;
 use mandoline_sim::queues::case::QueueCase;
-use mandoline_sim::queues::experiment::{QueueExperiment, QueueFigures};
+use mandoline_sim::queues::experiment::{QueueExperiment, QueueFigures, QueueRound};
 use serde::Serialize;
 
 use crate::sim;
@@ -27,22 +27,27 @@ use crate::sim::explained_table::ExplainedTable;
 ///   errors, errors-tenants       the first server responds only with 500
 ///   errors-pass                  the same for two minutes
 ///   costly                       6 of 100 keys cost 20 times as much
+///   hot-key                      a new key gets a quarter of the requests
+///   slow-start                   the first server restarts with a third of the speed
 ///   autoscale                    the load doubles twice, and 3, 6, 3 and 5 tasks follow it
 ///   deploy                       the tasks restart in turn, each away for 8 s in 25 s
 ///
 /// Cases in which they do not:
 ///   steady, full, overload       all servers are 47 %, 85 % or 112 % busy
+///   zipf, quiet                  3,000 keys on five servers; one request in two seconds
 ///   huge-key, big-key            one key has a half or a third of the requests
 ///   poll-keys, poll-rooms        three keys, or all, are long polls
 ///   database, all-fail           all servers are 2.5 times slower, or fail, for two minutes
 ///   cold, small-caches           a task joins and misses cost 10 times; misses cost 80 times
-///   stalls, heavy-tail           one server stalls each minute; a few requests are very long
+///   pauses, stalls               the servers in turn stand still for 2 s, or crawl for 30 s
+///   heavy-tail                   a few requests are very long
 ///   bad-tenant, slow-tenant      one tenant fails, or waits for its own database
 ///   slow-link                    the first proxy has a slow link to the first server
 ///   chosen-errors, chosen-waits  the keys of the first task fail, or wait, wherever they go
 ///
 /// Examples:
 ///   mandoline sim queues --case slow --case errors
+///   mandoline sim queues --case slow --rounds
 ///   mandoline sim queues --scale 10 --proxies 3 --spec job.yaml --json
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
@@ -62,6 +67,9 @@ pub(crate) struct QueuesArgs {
     /// Job spec; in an exclusive job each server has a gate [default: the default spec]
     #[arg(long, value_name = "FILE")]
     spec: Option<PathBuf>,
+    /// Show the rounds of one run that move keys, each with the leader's evidence
+    #[arg(long, conflicts_with = "seeds")]
+    rounds: bool,
     /// Print one JSON object on a line
     #[arg(long)]
     json: bool,
@@ -72,6 +80,13 @@ pub(crate) struct QueuesArgs {
 struct CaseJson {
     case: &'static str,
     policies: [QueueFigures; 3],
+}
+
+/// The rounds of one case.
+#[derive(Serialize)]
+struct RoundsJson {
+    case: &'static str,
+    rounds: Vec<QueueRound>,
 }
 
 /// Runs the cases, and prints their figures.
@@ -85,15 +100,40 @@ pub(crate) fn run(args: &QueuesArgs) -> Result<ExitCode, UserError> {
     let mut cases = QueueCase::all();
     keep_named(&mut cases, &args.cases, |case| case.name)?;
     let progress = ProgressLine::new("cases", Some(cases.len() as u64));
-    let run = |case: &QueueCase| CaseJson { case: case.name, policies: experiment.run(case) };
-    let results: Vec<CaseJson> = cases.iter().map(run).inspect(|_| progress.add(1)).collect();
+    let cases = cases.iter().inspect(|_| progress.add(1));
+    let (json, text) = if args.rounds {
+        let run =
+            |case: &QueueCase| RoundsJson { case: case.name, rounds: experiment.rounds(case) };
+        let results: Vec<RoundsJson> = cases.map(run).collect();
+        (serde_json::json!({ "cases": results }), results.iter().map(timeline).collect())
+    } else {
+        let run = |case: &QueueCase| CaseJson { case: case.name, policies: experiment.run(case) };
+        let results: Vec<CaseJson> = cases.map(run).collect();
+        (serde_json::json!({ "cases": results }), table(&results).to_string())
+    };
     drop(progress);
     if args.json {
-        sim::print_json(&serde_json::json!({ "cases": results }))?;
+        sim::print_json(&json)?;
     } else {
-        sim::print(&table(&results).to_string())?;
+        sim::print(&text)?;
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn timeline(RoundsJson { case, rounds }: &RoundsJson) -> String {
+    let mut lines = vec![match rounds.len() {
+        0 => format!("{case}: no key moves after the change"),
+        _ => format!("{case}: the seconds since the change, and each task's share of the load"),
+    }];
+    for QueueRound { second, shares, evidence } in rounds {
+        let share = |(task, share): (&u32, &f64)| format!("t{task} {:.0} %", 100.0 * share);
+        lines.push(format!(
+            "{second:5} s  {}",
+            shares.iter().map(share).collect::<Vec<_>>().join(", ")
+        ));
+        lines.extend(evidence.iter().map(|finding| format!("         {finding}")));
+    }
+    lines.join("\n") + "\n"
 }
 
 fn table(results: &[CaseJson]) -> ExplainedTable {
@@ -104,7 +144,9 @@ fn table(results: &[CaseJson]) -> ExplainedTable {
             "FAILED%",
             "failed requests, from a minute after the change, or at once if tasks come or go",
         ),
-        ("HITS%", "the requests that found their key in a cache, in the same period"),
+        ("EARLY%", "failed requests in the first two minutes after the change"),
+        ("RELIEF", "the seconds until the task in trouble has lost a third of its load"),
+        ("HITS%", "the requests that found their key in a cache, in the period of FAILED%"),
         ("MOVES", "how often a key has changed its task since the change, on average"),
         ("SHARE", "the requests of the first task over the mean, in the last minute"),
     ]);
@@ -114,6 +156,8 @@ fn table(results: &[CaseJson]) -> ExplainedTable {
                 (*case).to_owned(),
                 figures.policy.to_owned(),
                 format!("{:.1}", 100.0 * figures.failed),
+                format!("{:.1}", 100.0 * figures.failed_early),
+                figures.relief_seconds.map_or_else(|| "-".to_owned(), |it| format!("{it:.0}")),
                 format!("{:.1}", 100.0 * figures.hit_rate),
                 format!("{:.2}", figures.moves),
                 format!("{:.2}", figures.last_share),
