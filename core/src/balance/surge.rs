@@ -56,9 +56,9 @@ impl Excess {
         for list in lists {
             // A slice counts at the task that has it now, so that a move makes no excess.
             let mut measured = assignment.per_task::<Load>();
-            list.for_each(|(slice, load)| {
-                add(&mut measured, assignment.get(slice.first()).1, load)
-            });
+            for (slice, load) in list {
+                add(&mut measured, assignment.get(slice.first()).1, load);
+            }
             // Some tasks may have yet to report.
             let mean = total(&measured).max(total(&expected)) / assignment.tasks.len() as f64;
             let tasks = measured.iter().zip(expected.iter()).filter(|(own, usual)| own.1 > usual.1);
