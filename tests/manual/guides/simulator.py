@@ -28,6 +28,7 @@ def simulator(reader: Reader) -> None:
     expect(reader.follow("--plot"), "^mandoline ", "^ring ", "^  P99 ")
     expect((reader.folder / "out.svg").read_text(), "^<svg")
     expect(reader.follow("sim changes"), "^grow-zipf ", "^spike ")
+    expect(reader.follow("sim queues"), "sampled keys failed")
     expect(reader.follow("sim cluster"), " 0 violations")
 
 
