@@ -61,7 +61,7 @@ fn a_spec_that_slows_balancing_down_keeps_its_rounds() {
         (usual.clone(), true),
         (JobSpec { balance_every: Duration::from_secs(30), ..usual.clone() }, false),
         (JobSpec { churn_budget: Ratio::percent(50), ..usual.clone() }, false),
-        (JobSpec { fill_rate: Ratio::percent(50), ..usual.clone() }, false),
+        (JobSpec { fill_rate: Ratio::percent(50), ..usual }, false),
     ] {
         let mut scene = start(|_| ());
         scene.propose(Command::ApplyJob { spec, if_version: None });
