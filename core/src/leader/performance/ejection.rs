@@ -289,8 +289,8 @@ const SHARED_WAIT: Duration = Duration::from_secs(9);
 const GROWTH_EVERY: Duration = Duration::from_secs(10);
 /// An ejected task keeps this weight, so that it gets enough requests to show its recovery.
 const PROBE_WEIGHT: f64 = 0.01;
-/// The growth while the task works. Its weight is full again after 100 s.
-const GROWTH: f64 = 1.6;
+/// The growth while the task works. Its weight is full again after 80 s.
+const GROWTH: f64 = 1.8;
 /// The growth without requests since a failure. The task needs keys to prove itself.
 const GROWTH_WHILE_IDLE: f64 = 1.25;
 /// The growth while a single key fails. That key may be at fault, and must not keep the task empty.

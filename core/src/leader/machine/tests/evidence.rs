@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::leader::caller_reports::{CallerId, CallerReport};
 use crate::leader::machine::LeaderEvent;
 use crate::leader::machine::tests::answers::{
     Behaviour, FIRST_FAILS, FIRST_IS_FULL, FIRST_IS_SLOW, WELL, ask, limits, report, start,
@@ -9,7 +10,7 @@ use crate::leader::machine::tests::answers::{
 use crate::leader::machine::tests::{Scene, even, holder, kv};
 use crate::log::command::Command;
 use crate::model::answers::AnswerKind::{Failed, Timed, Unavailable};
-use crate::model::answers::{Answer, AnswerKind, TaskAnswers};
+use crate::model::answers::{Answer, AnswerKind, CallerAnswers, TaskAnswers};
 use crate::model::generation::Generation;
 use crate::model::key_hash::SliceKey;
 use crate::model::load::Load;
@@ -217,6 +218,26 @@ fn absurd_times_and_a_client_with_slow_keys_empty_no_task() {
         let answers = (0..500).map(answer).collect();
         report(&mut scene, answers);
         assert!(scene.keys_of(FIRST) > 0.03, "{}", limits(&scene));
+    }
+}
+
+/// Reports carry no dates, so a wrong clock shows in their durations and rates.
+#[test]
+fn a_caller_whose_clock_is_wrong_empties_no_task() {
+    for speed in [0.002, 500.0] {
+        let mut scene = start(|_| ());
+        for _ in 0..60 {
+            // This caller only ever talks to the first task, so no other task looks as odd.
+            let keys = (1_000..1_500_u64).map(|number| SliceKey::of(&number.to_le_bytes()));
+            let own = keys.filter(|key| holder(&scene, *key) == Some(FIRST));
+            let took = Duration::from_millis(WELL.1).mul_f64(speed);
+            let answers = own.take(20).map(|key| Answer { key, task: FIRST, took, kind: Timed });
+            let empty = CallerReport::empty(CallerId(3), Duration::from_secs(5).mul_f64(speed));
+            let report = CallerReport { answers: CallerAnswers::new(answers, 0), ..empty };
+            scene.leader.receive_caller_report(scene.now, &kv(), report.try_into().unwrap());
+            ask(&mut scene, 5, |_, _| WELL);
+            assert!(scene.keys_of(FIRST) > 0.03, "{speed}: {}", limits(&scene));
+        }
     }
 }
 
