@@ -3,7 +3,7 @@
 
 use std::time::SystemTime;
 
-use mandoline_core::model::origin::WallTime;
+use mandoline_core::model::wall_time::WallTime;
 use mandoline_proto::flags::millis;
 
 /// Returns the time by the clock of this machine.

@@ -15,9 +15,10 @@ use mandoline_core::log::feature::Feature;
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::load::Load;
 use mandoline_core::model::name::{JobName, TaskName};
-use mandoline_core::model::origin::{Operator, WallTime};
+use mandoline_core::model::origin::Operator;
 use mandoline_core::model::spec::Ratio;
 use mandoline_core::model::task::{Address, SessionId};
+use mandoline_core::model::wall_time::WallTime;
 use mandoline_core::proxies::documents::DocumentName;
 use mandoline_core::proxies::pause_flags::PauseId;
 

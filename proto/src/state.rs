@@ -10,11 +10,12 @@ use mandoline_core::log::state::{
 };
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::name::TaskName;
-use mandoline_core::model::origin::{EntryOrigin, WallTime};
+use mandoline_core::model::origin::EntryOrigin;
 use mandoline_core::model::slice::Slice;
 use mandoline_core::model::slice_map::SliceMap;
 use mandoline_core::model::spec::Pin;
 use mandoline_core::model::task::SessionId;
+use mandoline_core::model::wall_time::WallTime;
 use mandoline_core::proxies::pause_flags::Flags;
 
 use crate::command::{cluster_bytes, cluster_id};

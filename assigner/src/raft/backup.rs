@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use mandoline_core::log::state::ClusterState;
-use mandoline_core::model::origin::WallTime;
+use mandoline_core::model::wall_time::WallTime;
 use mandoline_plumbing::atomic_file::{self, Readers};
 use mandoline_proto::error::need;
 use mandoline_proto::pb;

@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use mandoline_core::model::node_id::NodeId;
-use mandoline_core::model::origin::WallTime;
+use mandoline_core::model::wall_time::WallTime;
 use mandoline_plumbing::lock::lock;
 use mandoline_proto::pb;
 

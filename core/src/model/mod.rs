@@ -3,6 +3,7 @@
 #[macro_use]
 pub mod text;
 pub mod time;
+pub mod wall_time;
 pub mod backoff;
 pub mod origin;
 pub mod user_error;

@@ -2,24 +2,10 @@
 
 use std::sync::Arc;
 
+use crate::model::wall_time::WallTime;
+
 /// The longest name of an operator, in bytes.
 pub const OPERATOR_MAX_BYTES: usize = 128;
-
-/// A time by the clock of a node, in milliseconds since 1970.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct WallTime(u64);
-
-impl WallTime {
-    /// Creates a time from milliseconds since 1970.
-    pub const fn from_millis(millis: u64) -> Self {
-        Self(millis)
-    }
-
-    /// Returns milliseconds since 1970.
-    pub const fn as_millis(self) -> u64 {
-        self.0
-    }
-}
 
 /// The person or program that asked for a change, by the name that it gives itself, such as
 /// `ann@laptop`.

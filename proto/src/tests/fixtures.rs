@@ -11,12 +11,13 @@ use mandoline_core::model::generation::Generation;
 use mandoline_core::model::hand_off::{HandOffId, HandOffPhase, Transit};
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::load::Load;
-use mandoline_core::model::origin::{EntryOrigin, Operator, WallTime};
+use mandoline_core::model::origin::{EntryOrigin, Operator};
 use mandoline_core::model::slice::Slice;
 use mandoline_core::model::spec::{
     BalanceBy, Band, BandOf, Home, JobSpec, MaxUnavailable, Metric, Ratio, ReplicaBounds, Spill,
 };
 use mandoline_core::model::task::{PullKey, SecretDigest, SessionId, Task, TaskInfo, TaskPhase};
+use mandoline_core::model::wall_time::WallTime;
 use mandoline_core::proxies::document_store::DocumentEdit;
 use mandoline_core::proxies::pause_flags::{
     AtEnd, Flags, Pause, PauseId, PauseOrder, PausePhase, PauseScope,

@@ -18,12 +18,13 @@ use mandoline_core::model::generation::Generation;
 use mandoline_core::model::hand_off::{HandOffId, HandOffStep};
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::load::Load;
-use mandoline_core::model::origin::{EntryOrigin, Operator, WallTime};
+use mandoline_core::model::origin::{EntryOrigin, Operator};
 use mandoline_core::model::slice::Slice;
 use mandoline_core::model::spec::{
     BalanceBy, Band, BandOf, Consistency, Home, JobSpec, Metric, Ratio, ReplicaBounds, Spill,
 };
 use mandoline_core::model::task::{SecretDigest, SessionId, TaskInfo};
+use mandoline_core::model::wall_time::WallTime;
 use mandoline_core::model::work_report::{LastReport, LossCause, Losses, StateAtRisk};
 use mandoline_core::proxies::document_store::DocumentEdit;
 use mandoline_proto::pb;

@@ -15,11 +15,12 @@ use crate::model::delta::{Delta, TaskChange};
 use crate::model::generation::Generation;
 use crate::model::hand_off::Transit;
 use crate::model::name::TaskName;
-use crate::model::origin::{EntryOrigin, WallTime};
+use crate::model::origin::EntryOrigin;
 use crate::model::reload::siblings;
 use crate::model::slice::Slice;
 use crate::model::spec::{Consistency, JobSpec, Pin, Ratio};
 use crate::model::task::{SessionId, Task, TaskPhase};
+use crate::model::wall_time::WallTime;
 
 /// The replicated state of a job.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,11 +9,12 @@ use crate::model::generation::Generation;
 use crate::model::hand_off::Transit;
 use crate::model::key_hash::SliceKey;
 use crate::model::name::TaskName;
-use crate::model::origin::{EntryOrigin, Operator, WallTime};
+use crate::model::origin::{EntryOrigin, Operator};
 use crate::model::slice::Slice;
 use crate::model::slice_map::SliceMap;
 use crate::model::spec::JobSpec;
 use crate::model::task::SessionId;
+use crate::model::wall_time::WallTime;
 
 /// The number of changes to keep. The leader's log file has them all.
 pub const CHANGES_MAX: usize = 1_000;

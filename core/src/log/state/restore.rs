@@ -8,7 +8,8 @@ use crate::log::command::ClusterId;
 use crate::log::feature::Feature;
 use crate::log::state::{ClusterState, FIRST_INCARNATION, OperatorChange, no_flags};
 use crate::model::generation::Generation;
-use crate::model::origin::{Operator, WallTime};
+use crate::model::origin::Operator;
+use crate::model::wall_time::WallTime;
 use crate::proxies::pause_flags::{Flags, PauseAges};
 
 /// The assumed maximum of sessions minted between a backup and its restore: one a millisecond for

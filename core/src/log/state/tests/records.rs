@@ -3,7 +3,8 @@
 use super::transcript::Scene;
 use super::*;
 use crate::log::command::LogEntry;
-use crate::model::origin::{Operator, WallTime};
+use crate::model::origin::Operator;
+use crate::model::wall_time::WallTime;
 
 /// A state that records origins, with a job and one task for each name.
 fn recording(names: &[&str]) -> (ClusterState, Vec<SessionId>) {

@@ -4,7 +4,7 @@
 use super::transcript::Scene;
 use super::*;
 use crate::model::key_hash::SliceKey;
-use crate::model::origin::WallTime;
+use crate::model::wall_time::WallTime;
 use crate::proxies::pause_flags::{AtEnd, PauseOrder, PauseScope};
 
 const NEW: ClusterId = ClusterId(8);
