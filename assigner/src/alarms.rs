@@ -75,6 +75,8 @@ named_enum! {
         KeysNearLimit = "keys_near_limit",
         /// A key's state has half of the size at which it could no longer be saved.
         StateNearLimit = "state_near_limit",
+        /// The alarms that an application has set for its keys fail, or are overdue.
+        KeyAlarmsLate = "key_alarms_late",
         /// Several processes take the requests of one gate.
         SeveralWorkers = "several_workers",
         /// Callers can reach a server around its gate.
@@ -111,6 +113,7 @@ impl AlarmKind {
             | Self::TasksUnhealthy
             | Self::StoreFailing
             | Self::KeysNearLimit
+            | Self::KeyAlarmsLate
             | Self::TasksRelayed
             | Self::HomeWithoutTask
             | Self::DiskSlow

@@ -10,11 +10,11 @@ use std::time::Duration;
 use mandoline_core::leader::caller_reports::{AVOIDED_MAX, CALLERS_MAX};
 use mandoline_core::log::command::{Command, EndReason};
 use mandoline_core::model::name::{JobName, TaskName};
-use mandoline_core::model::origin::WallTime;
 use mandoline_core::model::store_report::{HeavyKeys, StoreReport};
 use mandoline_core::model::task::{SessionId, TASKS_MAX, Task, TaskPhase};
+use mandoline_core::model::wall_time::WallTime;
 use mandoline_core::model::work_report::{
-    LastReport, PendingWork, ServerFaults, StateAtRisk, WorkReport,
+    AlarmReport, LastReport, PendingWork, ServerFaults, StateAtRisk, WorkReport,
 };
 use mandoline_core::owner::key_capacity::KeyUsage;
 use mandoline_plumbing::lock::lock;
@@ -173,6 +173,11 @@ impl WorkBoard {
     /// Returns the keys that cost the store of each task most.
     pub(crate) fn heavy_keys(&self, job: &JobName) -> BTreeMap<SessionId, HeavyKeys> {
         self.current(job, |report| report.heavy_keys.clone().unwrap_or_default())
+    }
+
+    /// Returns the late alarms of each task's keys.
+    pub(crate) fn key_alarms(&self, job: &JobName) -> BTreeMap<SessionId, AlarmReport> {
+        self.current(job, |report| report.alarms.clone().unwrap_or_default())
     }
 
     /// Makes the job's tasks poll their store for a while, from their next heartbeat on.

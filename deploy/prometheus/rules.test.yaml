@@ -289,6 +289,17 @@ tests:
             exp_annotations: {summary: "The state of a key has half of the size that it may have", runbook: "docs/operations.md#state_near_limit"}
   - interval: 1m
     input_series:
+      - {series: 'mandoline_assigner_alarms{alarm="key_alarms_late",instance="a"}', values: '0 0 1x10'}
+      - {series: 'mandoline_assigner_alarms{alarm="key_alarms_late",instance="b"}', values: '0x13'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: MandolineKeyAlarmsLate, exp_alerts: []}
+      - eval_time: 5m
+        alertname: MandolineKeyAlarmsLate
+        exp_alerts:
+          - exp_labels: {severity: "ticket", alarm: "key_alarms_late"}
+            exp_annotations: {summary: "The alarms of keys fail or are overdue", runbook: "docs/operations.md#key_alarms_late"}
+  - interval: 1m
+    input_series:
       - {series: 'mandoline_assigner_alarms{alarm="several_workers",instance="a"}', values: '0 0 1x10'}
       - {series: 'mandoline_assigner_alarms{alarm="several_workers",instance="b"}', values: '0x13'}
     alert_rule_test:

@@ -184,6 +184,13 @@ groups:
         annotations:
           summary: The state of a key has half of the size that it may have
           runbook: docs/operations.md#state_near_limit
+      - alert: MandolineKeyAlarmsLate
+        expr: max by (alarm) (mandoline_assigner_alarms{alarm="key_alarms_late"}) > 0
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          summary: The alarms of keys fail or are overdue
+          runbook: docs/operations.md#key_alarms_late
       - alert: MandolineSeveralWorkers
         expr: max by (alarm) (mandoline_assigner_alarms{alarm="several_workers"}) > 0
         for: 2m

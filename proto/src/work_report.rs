@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 
 use mandoline_core::model::store_report::{HeavyKeys, LISTED_KEYS_MAX};
 use mandoline_core::model::work_report::{
-    CarryReport, HARMED_KEYS_MAX, LastReport, LossCause, Losses, MovedKeys, NAMED_KEYS_MAX,
-    PROBLEM_MAX_CHARS, PendingWork, ServerFaults, StateAtRisk, StayReason, StayingKey, WorkReport,
+    AlarmReport, CarryReport, HARMED_KEYS_MAX, LastReport, LossCause, Losses, MovedKeys,
+    NAMED_KEYS_MAX, PROBLEM_MAX_CHARS, PendingWork, ServerFaults, StateAtRisk, StayReason,
+    StayingKey, WorkReport,
 };
 
 use crate::error::WireError;
@@ -36,6 +37,7 @@ message!(Losses = Losses { keys, slices, answers, harmed, causes, problem; age =
 message!(StateAtRisk = StateAtRisk { keys, slices });
 message!(LastReport = LastReport { task, session, process, is_gate, losses, at_risk });
 message!(ServerFaults = ServerFaults { workers, is_exposed });
+message!(AlarmReport = AlarmReport { failing, overdue, failing_keys });
 message!(MovedKeys = MovedKeys { with_state, empty });
 message!(CarryReport = CarryReport { max_keys, moved; stop_time = stop_time_ms, grace = grace_ms });
 message!(
@@ -48,7 +50,8 @@ message!(
         carry,
         store,
         store_status,
-        heavy_keys
+        heavy_keys,
+        alarms
     }
 );
 
@@ -74,6 +77,9 @@ pub fn take_work_report(request: &mut pb::SessionRequest) -> Option<Result<WorkR
         if let Some(HeavyKeys { largest, longest_held }) = &mut report.heavy_keys {
             largest.truncate(LISTED_KEYS_MAX);
             longest_held.truncate(LISTED_KEYS_MAX);
+        }
+        if let Some(alarms) = &mut report.alarms {
+            alarms.failing_keys.truncate(LISTED_KEYS_MAX);
         }
         let problems = [&mut report.pending.problem, &mut report.losses.problem];
         for problem in problems.into_iter().chain(report.store.as_mut().map(|it| &mut it.problem)) {

@@ -82,6 +82,7 @@ mod task_loss;
 mod rolling_restarts;
 mod exclusive_owners;
 mod state_transfer;
+mod key_alarms;
 mod spill;
 mod callers_without_assigners;
 mod durability;

@@ -4,7 +4,7 @@ use std::fs;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{Either, join_all, select};
-use mandoline::key_engine::{Row, Stamp, Store as _};
+use mandoline::key_engine::{Row, RowAlarm, Stamp, Store as _};
 use mandoline_store::Database;
 use mandoline_tests::ports::free_address;
 use mandoline_tests::postgres::Postgres;
@@ -35,7 +35,11 @@ async fn check_batches(database: &Database) {
     let is_fenced = |number| number % 3 == 1;
     let saved_row = |number: u64| {
         let size = [40_000, 300_000, 2_000_000].get(number as usize / 3).unwrap_or(&10);
-        Row { version: stamp(2, number), state: vec![number as u8; *size].into() }
+        Row {
+            version: stamp(2, number),
+            state: vec![number as u8; *size].into(),
+            alarm: RowAlarm::None,
+        }
     };
 
     let claim = async |number: u64, stamp| database.claim(&job, &number.to_string(), stamp).await;
@@ -139,7 +143,7 @@ async fn batches_work_without_the_functions_and_never_call_those_of_another_user
     bound(&url).await;
     server.run(
         "CREATE ROLE other; DROP FUNCTION mandoline_2_save;
-        CREATE FUNCTION mandoline_2_save(text, bytea[], bytea[], bytea[], bytea[], bytea[])
+        CREATE FUNCTION mandoline_2_save(text, bytea[], bytea[], bytea[], bytea[], bytea[], bigint[])
         RETURNS TABLE (is_saved boolean, is_unpatched boolean) LANGUAGE sql AS 'SELECT true, false';
         ALTER FUNCTION mandoline_2_save OWNER TO other",
     );
@@ -153,8 +157,8 @@ async fn a_plan_from_an_empty_table_reads_only_the_rows_of_its_keys() {
     bound(&url_of(server.port())).await;
     let calls = r"
         SELECT FROM mandoline_2_claim('kv', '{1,2}', ARRAY[stamp, stamp], '{9,9}');
-        SELECT FROM mandoline_2_save('kv', '{1,2}', ARRAY[stamp, stamp], '{x,x}', '{}', '{}');
-        SELECT FROM mandoline_2_lone_save('kv', '1', stamp, 'x', NULL, NULL);"
+        SELECT FROM mandoline_2_save('kv', '{1,2}', ARRAY[stamp, stamp], '{x,x}', '{}', '{}', '{}');
+        SELECT FROM mandoline_2_lone_save('kv', '1', stamp, 'x', NULL, NULL, NULL);"
         .replace("stamp", r"'\x0000000000000001'::bytea");
     let rows_read = server.run(&format!(
         "ANALYZE; {calls}

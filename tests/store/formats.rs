@@ -1,6 +1,6 @@
 //! The tables of each format open whole, and those of format 1 can be upgraded while they are used.
 
-use mandoline::key_engine::Store as _;
+use mandoline::key_engine::{ListedAlarm, Store as _, WallTime};
 use mandoline_store::{BindOutcome, Database, Format, TakeOver};
 
 use crate::kit::{INCARNATION, Place, job, stamp, with_both_databases};
@@ -56,6 +56,8 @@ async fn format_1_needs_no_functions_and_uses_lz4_with_them() {
 
 async fn tables_of_format_2_are_read(place: &Place) {
     let database = open_golden(place, 2).await;
+    let due = ListedAlarm { time: WallTime::from_millis(1_800_000_000_000), key: "due".into() };
+    assert_eq!(database.alarms_after(&job(), &ListedAlarm::default()).await, Ok(vec![due]));
     for (key, count, state) in
         [("base", 8, "a cart with apples"), ("patched", 9, "a cart with apples and pears")]
     {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use mandoline::key_engine::{DatabaseIdentity, Row, Stamp, Store, StoreNews};
+use mandoline::key_engine::{DatabaseIdentity, ListedAlarm, Row, Stamp, Store, StoreNews};
 use mandoline::keyed::{Error, Keyed, Value};
 use mandoline::testing::TestService;
 use mandoline::{Generation, JobName, Slice};
@@ -220,6 +220,10 @@ impl Store for Link {
         self.database.is_local()
     }
 
+    fn takes_alarms(&self) -> bool {
+        self.database.takes_alarms()
+    }
+
     fn expect_database(&self, recorded: DatabaseIdentity) {
         self.database.expect_database(recorded);
     }
@@ -245,6 +249,14 @@ impl Store for Link {
 
     async fn version(&self, job: &JobName, key: &str) -> Result<Stamp, String> {
         self.database()?.version(job, key).await
+    }
+
+    async fn alarms_after(
+        &self,
+        job: &JobName,
+        after: &ListedAlarm,
+    ) -> Result<Vec<ListedAlarm>, String> {
+        self.database()?.alarms_after(job, after).await
     }
 
     async fn poll(&self, job: &JobName) -> Result<StoreNews, String> {

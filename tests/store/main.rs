@@ -8,6 +8,7 @@ mod batches;
 mod packing;
 mod formats;
 mod maps;
+mod alarms;
 mod stored_values;
 mod responses;
 mod postgres;

@@ -3,7 +3,7 @@
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use mandoline::Slice;
-use mandoline::key_engine::{Row, Store as _};
+use mandoline::key_engine::{Row, RowAlarm, Store as _};
 use mandoline::keyed::{Error, Keyed};
 use mandoline_store::Database;
 use mandoline_tests::command::assert_success;
@@ -50,7 +50,7 @@ async fn a_crash_of_the_server_fails_no_request_and_loses_no_asynchronous_commit
     server.start(&lazy);
     let database = bound(&url_of(server.port())).await;
     database.claim(&job(), "quiet", stamp(1, 1)).await.unwrap();
-    let row = Row { version: stamp(1, 2), state: "state".into() };
+    let row = Row { version: stamp(1, 2), state: "state".into(), alarm: RowAlarm::None };
     assert_eq!(database.save(&job(), "quiet", row).await, Ok(true));
     server.crash();
 

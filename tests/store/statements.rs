@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mandoline::SliceKey;
-use mandoline::key_engine::{Row, STORED_KEY_MAX_BYTES, Stamp, Store as _};
+use mandoline::key_engine::{Row, RowAlarm, STORED_KEY_MAX_BYTES, Stamp, Store as _};
 use mandoline_store::{BindOutcome, Database, Error, TakeOver};
 use tokio::time::timeout;
 
@@ -22,7 +22,7 @@ with_both_databases!(
 );
 
 pub(crate) fn row(version: Stamp, state: &str) -> Row {
-    Row { version, state: Bytes::copy_from_slice(state.as_bytes()) }
+    Row { version, state: Bytes::copy_from_slice(state.as_bytes()), alarm: RowAlarm::None }
 }
 
 async fn a_row_refuses_lower_stamps(place: &Place) {
@@ -60,7 +60,7 @@ async fn keys_and_states_stay_data(place: &Place) {
     let state_of = |key: &str| Bytes::from([key.as_bytes(), &[0, 0xff]].concat());
     for key in keys {
         assert!(database.claim(&job(), key, stamp(1, 1)).await.unwrap().unwrap().state.is_empty());
-        let row = Row { version: stamp(1, 2), state: state_of(key) };
+        let row = Row { version: stamp(1, 2), state: state_of(key), alarm: RowAlarm::None };
         assert!(database.save(&job(), key, row).await.unwrap());
     }
     for key in keys {

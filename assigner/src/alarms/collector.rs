@@ -19,8 +19,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use crate::alarms::access_findings::access_findings;
 use crate::alarms::failing_tasks::{BrokenLinks, failing_tasks};
 use crate::alarms::job_findings::{
-    caller_findings, full_tasks, job_findings, large_states, relay_findings, server_findings,
-    store_findings, unstable_tasks, work_findings,
+    caller_findings, full_tasks, job_findings, large_states, late_key_alarms, relay_findings,
+    server_findings, store_findings, unstable_tasks, work_findings,
 };
 use crate::alarms::node_findings::{DescriptorUsage, DiskSpace, NodeFacts, node_findings};
 use crate::alarms::rejected_documents::RejectedDocuments;
@@ -131,6 +131,7 @@ impl AlarmCollector {
             findings.extend(work_findings(job, &losses, &work.pending(name)));
             findings.extend(store_findings(job, &work.stores(name)));
             findings.extend(large_states(job, &work.heavy_keys(name)));
+            findings.extend(late_key_alarms(job, &work.key_alarms(name)));
             findings.extend(full_tasks(job, &work.key_usage(name)));
             findings.extend(server_findings(job, &work.server_faults(name)));
         }

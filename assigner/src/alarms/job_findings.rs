@@ -9,11 +9,11 @@ use mandoline_core::log::state::{ClusterState, Job};
 use mandoline_core::model::hand_off::HandOffPhase;
 use mandoline_core::model::name::{JobName, TaskName};
 use mandoline_core::model::node_id::NodeId;
-use mandoline_core::model::origin::WallTime;
 use mandoline_core::model::region::REGION;
 use mandoline_core::model::store_report::{HeavyKeys, RankedKey, StoreReport};
 use mandoline_core::model::task::{SessionId, TaskPhase};
-use mandoline_core::model::work_report::{PendingWork, ServerFaults};
+use mandoline_core::model::wall_time::WallTime;
+use mandoline_core::model::work_report::{AlarmReport, PendingWork, ServerFaults};
 use mandoline_core::owner::key_capacity::KeyUsage;
 use mandoline_core::owner::store::STATE_MAX_BYTES;
 use mandoline_distributor::hub::watcher_list::LaggingWatcher;
@@ -249,6 +249,34 @@ pub(super) fn large_states(job: &Job, keys: &BTreeMap<SessionId, HeavyKeys>) -> 
     let current = keys.iter().filter(|(session, _)| job.assignment.tasks.contains_key(session));
     let largest = current.flat_map(|(_, keys)| &keys.largest);
     largest.filter(|it| it.figure >= STATE_MAX_BYTES as u64 / 2).map(finding).collect()
+}
+
+/// Returns a finding for each task whose keys have failing or overdue alarms.
+pub(super) fn late_key_alarms(
+    job: &Job,
+    reports: &BTreeMap<SessionId, AlarmReport>,
+) -> Vec<Finding> {
+    let finding = |(session, report): (&SessionId, &AlarmReport)| {
+        let AlarmReport { failing, overdue, failing_keys } = report;
+        let task = &job.assignment.tasks.get(session)?.info.name;
+        let advice = match (failing, overdue) {
+            (0, 0) => return None,
+            (0, _) => "the task is catching up. If that lasts, look for a slow handler or store",
+            _ => "fix the cause in the task's log. No alarm is dropped, and each is retried",
+        };
+        let example =
+            failing_keys.first().map(|key| format!(", such as @{key}")).unwrap_or_default();
+        Some(Finding {
+            kind: AlarmKind::KeyAlarmsLate,
+            about: AlarmSubject::Job(job.spec.name.clone()),
+            detail: task.to_string(),
+            what: format!(
+                "{task} has keys with late alarms ({failing} failing, {overdue} overdue){example}"
+            ),
+            advice: advice.to_owned(),
+        })
+    };
+    reports.iter().filter_map(finding).collect()
 }
 
 /// Returns a finding for each task that is nearly full.

@@ -177,6 +177,17 @@ pub struct CarryReport {
     pub moved: MovedKeys,
 }
 
+/// The alarms of a task's keys that have not rung in time.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AlarmReport {
+    /// Those whose last ring has failed.
+    pub failing: u64,
+    /// Those that have waited long for their first ring. The store may have more.
+    pub overdue: u64,
+    /// Some of the keys whose alarms fail. The cause may quote users' data, so only the log has it.
+    pub failing_keys: Vec<SliceKey>,
+}
+
 /// Counts the keys that have left in moves that carry state.
 ///
 /// A server that files its state under another text than the gate's key answers that it has none.
@@ -210,6 +221,8 @@ pub struct WorkReport {
     pub store_status: Option<StoreStatus>,
     /// The keys that cost that store most.
     pub heavy_keys: Option<HeavyKeys>,
+    /// The late alarms of its keys, if they can have any.
+    pub alarms: Option<AlarmReport>,
 }
 
 impl MovedKeys {

@@ -8,5 +8,6 @@ pub mod store_backlog;
 pub mod canary;
 pub mod finishing;
 pub mod key_table;
+pub mod alarms;
 pub mod key_capacity;
 pub mod lease;

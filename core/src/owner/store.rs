@@ -1,12 +1,14 @@
 //! What a task asks of a database. The crate `mandoline-store` has the implementations, and the
 //! library calls them, so the trait stands below both.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use crate::model::database_identity::DatabaseIdentity;
 use crate::model::name::JobName;
+use crate::model::wall_time::WallTime;
 use crate::owner::stamp::Stamp;
 
 /// The environment variable with the URL of the store.
@@ -24,6 +26,10 @@ pub const NEWEST_FORMAT: u32 = 2;
 pub const SMALL_STATE_MAX_BYTES: usize = 256 << 10;
 /// The longest wait of a request for the store. A database restarts or fails over in less.
 pub const STORE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most alarms that one statement lists: 1 MB if all keys are as long as they may be.
+pub const ALARM_PAGE_ROWS: usize = 1_000;
+/// The latest time of an alarm, because databases have no unsigned numbers.
+pub const LAST_ALARM: WallTime = WallTime::from_millis(i64::MAX as u64);
 
 /// A database with one row for each key of a job. Empty bytes stand for a key without state.
 ///
@@ -36,6 +42,9 @@ pub trait Store: Send + Sync + 'static {
 
     /// Returns true if tasks on other hosts cannot share the database.
     fn is_local(&self) -> bool;
+
+    /// Returns false if the tables have no place for alarms, until an operator upgrades them.
+    fn takes_alarms(&self) -> bool;
 
     /// Makes all later calls fail unless they reach the database that the job has recorded, or a
     /// replica that has taken its place.
@@ -57,6 +66,13 @@ pub trait Store: Send + Sync + 'static {
 
     /// Returns the version of a key's row, or [`Stamp::ZERO`] if there is none.
     async fn version(&self, job: &JobName, key: &str) -> Result<Stamp, String>;
+
+    /// Returns the next [`ALARM_PAGE_ROWS`] alarms of all keys, by their times and then their keys.
+    async fn alarms_after(
+        &self,
+        job: &JobName,
+        after: &ListedAlarm,
+    ) -> Result<Vec<ListedAlarm>, String>;
 
     /// Asks what has happened to the database, and what operators want.
     async fn poll(&self, job: &JobName) -> Result<StoreNews, String>;
@@ -87,4 +103,40 @@ pub struct Row {
     pub version: Stamp,
     /// The serialised state.
     pub state: Bytes,
+    /// The time at which that state wants to be woken.
+    pub alarm: RowAlarm,
+}
+
+/// The alarm of a row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RowAlarm {
+    /// The row has none.
+    None,
+    /// It is due at this time, which is [`LAST_ALARM`] at most.
+    At(WallTime),
+    /// In a save: the application knows no alarms, so the row keeps the one that it has. Otherwise
+    /// an older version of the application would erase alarms during a deploy.
+    Kept,
+}
+
+/// A row's place in the list of all alarms. The default is before all rows.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ListedAlarm {
+    /// When the alarm is due.
+    pub time: WallTime,
+    /// The row's key.
+    pub key: Arc<str>,
+}
+
+impl RowAlarm {
+    /// Returns the time, if there is one.
+    pub const fn time(self) -> Option<WallTime> {
+        if let Self::At(time) = self { Some(time) } else { None }
+    }
+}
+
+impl From<Option<WallTime>> for RowAlarm {
+    fn from(time: Option<WallTime>) -> Self {
+        time.map_or(Self::None, Self::At)
+    }
 }

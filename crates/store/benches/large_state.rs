@@ -9,7 +9,7 @@
 mod cpu;
 
 use axum::body::Bytes;
-use mandoline::key_engine::{Row, Stamp, Store as _};
+use mandoline::key_engine::{Row, RowAlarm, Stamp, Store as _};
 use mandoline::{Generation, JobName, SliceKey};
 use mandoline_store::{Database, TakeOver, url_from_env};
 use ring::digest::{SHA256, digest};
@@ -49,10 +49,9 @@ async fn compare() -> Outcome {
         for count in 1..=writes {
             let state = chat.add_message();
             std::hint::black_box(digest(&SHA256, &state));
+            let version = Stamp { token: TOKEN, count };
             assert!(
-                database
-                    .save(&job, &key, Row { version: Stamp { token: TOKEN, count }, state })
-                    .await?
+                database.save(&job, &key, Row { version, state, alarm: RowAlarm::None }).await?
             );
         }
         let store = Costs::so_far(&client).await?.each_since(before, writes);

@@ -4,11 +4,11 @@
 //! |---|---|---|
 //! | `mandoline_store` | the database | `format`, and a random `id` |
 //! | `mandoline_jobs` | each job | `job`, and the `incarnation` of the cluster that it is bound to |
-//! | `mandoline_state` | each key | `job`, `key`, `stamp`, `version`, `state`, `base`, `patch`, `used_at` |
+//! | `mandoline_state` | each key | `job`, `key`, `stamp`, `version`, `state`, `base`, `patch`, `alarm`, `used_at` |
 //!
 //! `stamp` is that of the last claim or save, and `version` that of the last save. A claim leaves
 //! `version` alone, so an owner can tell whether the row is older or newer than its own copy.
-//! `row_layout` in `core` explains the next three columns.
+//! `row_layout` in `core` explains the next three columns. `alarm` is in milliseconds since 1970.
 //!
 //! `mandoline store delete` uses a fourth table, `mandoline_deletions`, with the `job` and `key` of
 //! each request, and the time at which it `expires`. It has no state, and the command creates it if
@@ -71,7 +71,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
     /// Creates the tables, unless another caller has done so meanwhile.
     async fn create_tables(&self) -> Result<(), Error>;
 
-    /// Brings tables of format 1 to format 2, in one transaction that rewrites no state.
+    /// Brings tables of format 1 to format 2, and rewrites no state. A failure leaves format 1.
     async fn upgrade(&self) -> Result<(), Error>;
 
     /// Changes the id, if no job is bound. Returns whether none was.
@@ -112,6 +112,14 @@ pub(crate) trait Backend: Send + Sync + 'static {
 
     /// A key without a row gets [`Stamp::ZERO`].
     async fn check(&self, job: &str, batch: &[RowRequest<Check>]) -> BatchResult<Stamp>;
+
+    /// Returns the times and keys of a page of alarms after this one. Needs format 2.
+    async fn alarms_after(
+        &self,
+        job: &str,
+        time: i64,
+        key: &[u8],
+    ) -> Result<Vec<(i64, Vec<u8>)>, Error>;
 
     /// Asks what has happened to the database, and what operators want.
     async fn poll(&self, job: &str) -> Result<Poll, Error>;

@@ -10,7 +10,7 @@ use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::name::JobName;
 use mandoline_core::owner::row_layout::{RowContent, SaveVerdict};
 use mandoline_core::owner::stamp::Stamp;
-use mandoline_core::owner::store::{Row, Store, StoreNews, URL_VARIABLE};
+use mandoline_core::owner::store::{ListedAlarm, Row, Store, StoreNews, URL_VARIABLE};
 use tokio::sync::Semaphore;
 
 use crate::backend::{Backend, DELETE_ROWS_MAX, Poll, SAMPLE_STATE_MAX_BYTES};
@@ -18,7 +18,7 @@ use crate::batcher::Batcher;
 use crate::error::Error;
 use crate::format::{Format, KnownFormat};
 use crate::packing::Packer;
-use crate::row_statement::{Check, Claim, PackedRow, RowRequest, Save};
+use crate::row_statement::{Check, Claim, PackedRow, RowRequest, Save, read_time};
 
 /// A database that is set up as a store. Clones share its connections.
 #[derive(Clone)]
@@ -326,9 +326,12 @@ impl Database {
         let save = |content: RowContent<Bytes>| {
             let (RowContent::Plain(bytes) | RowContent::Base(bytes) | RowContent::Patch(_, bytes)) =
                 &content;
-            saves.run(job, request(key, bytes.len(), Save { stamp: row.version, content }))
+            let state_bytes = bytes.len();
+            let save = Save { stamp: row.version, content, alarm: row.alarm };
+            saves.run(job, request(key, state_bytes, save))
         };
         let content = match self.format() {
+            Format::One if row.alarm.time().is_some() => return Err(Error::NeedsUpgrade),
             Format::One => RowContent::Plain(row.state.clone()),
             Format::Two => packer.pack(job, key, &row).await,
         };
@@ -355,6 +358,10 @@ impl Store for Database {
         self.backend.is_local()
     }
 
+    fn takes_alarms(&self) -> bool {
+        self.format() == Format::Two
+    }
+
     fn expect_database(&self, recorded: DatabaseIdentity) {
         self.backend.expect_database(recorded);
     }
@@ -377,6 +384,23 @@ impl Store for Database {
 
     async fn version(&self, job: &JobName, key: &str) -> Result<Stamp, String> {
         as_text(self.rows.checks.run(job, request(key, 0, Check)).await)
+    }
+
+    async fn alarms_after(
+        &self,
+        job: &JobName,
+        after: &ListedAlarm,
+    ) -> Result<Vec<ListedAlarm>, String> {
+        if !self.takes_alarms() {
+            return as_text(Err(Error::NeedsUpgrade));
+        }
+        let time = after.time.as_millis().cast_signed();
+        let rows = self.backend.alarms_after(job.as_str(), time, after.key.as_bytes()).await;
+        let list = |(time, key): (i64, Vec<u8>)| ListedAlarm {
+            time: read_time(time),
+            key: String::from_utf8_lossy(&key).into(),
+        };
+        Ok(as_text(rows)?.into_iter().map(list).collect())
     }
 
     async fn poll(&self, job: &JobName) -> Result<StoreNews, String> {

@@ -31,6 +31,9 @@ pub enum Error {
         "the store's tables have format {0}, which only newer versions of mandoline can use: update this binary"
     )]
     NewerFormat(i32),
+    /// The tables have format 1, which cannot hold what the task wants to save.
+    #[error("the store's tables have no place for alarms: run `mandoline store upgrade`")]
+    NeedsUpgrade,
     /// The database is a copy of the job's, or its former primary.
     #[error(
         "the database {0}, so it may lack saves: check the URL. After a deliberate restore, move or upgrade, run `mandoline store bind JOB --take-over`"

@@ -1,9 +1,9 @@
 //! The formats of a store's tables.
 //!
-//! Format 2 adds the columns `base` and `patch`, and so lets a row hold a compressed state. A task
-//! that took such a row for one of format 1 would serve wrong state, and a task of 0.1.1 checks the
-//! format only at its start. So format 2 also appends a byte to each job's binding. A claim in
-//! format 1 then finds its job unbound, and loads nothing.
+//! Format 2 adds the column `alarm`. It also adds `base` and `patch`, and so lets a row hold a
+//! compressed state. A task that took such a row for one of format 1 would serve wrong state, and a
+//! task of 0.1.1 checks the format only at its start. So format 2 appends a byte to each job's
+//! binding. A claim in format 1 then finds its job unbound, and loads nothing.
 
 use std::sync::Mutex;
 
@@ -17,7 +17,7 @@ use crate::error::Error;
 pub enum Format {
     /// Each row has a plain state. Mandoline 0.1.1 knows only this one.
     One = 1,
-    /// A row may have a compressed base and a patch. New stores begin with this one.
+    /// A row may have a compressed base, a patch and an alarm. New stores begin with this one.
     #[default]
     Two = NEWEST_FORMAT as isize,
 }

@@ -100,10 +100,10 @@ impl Packer {
 
     /// Returns a row's state, or `None` if the row is damaged.
     pub(crate) async fn unpack(&self, row: PackedRow) -> Option<Row> {
-        let PackedRow { version, columns } = row;
+        let PackedRow { version, columns, alarm } = row;
         let base_name = columns.base;
         let (base, patch) = match columns.into_layout(version)? {
-            RowLayout::Plain(state) => return Some(Row { version, state }),
+            RowLayout::Plain(state) => return Some(Row { version, state, alarm }),
             RowLayout::Base(base) => (base, None),
             RowLayout::Patched(base, patch) => (base, Some(patch)),
         };
@@ -121,7 +121,7 @@ impl Packer {
                 None => Some(base),
             }
         });
-        Some(Row { version, state: state.await?.into() })
+        Some(Row { version, state: state.await?.into(), alarm })
     }
 
     /// All keys of a task may share one thread, so the work for a large state gets another.

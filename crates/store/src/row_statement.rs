@@ -1,8 +1,10 @@
 //! The statements about one key, of which a database takes many at a time.
 
 use bytes::Bytes;
+use mandoline_core::model::wall_time::WallTime;
 use mandoline_core::owner::row_layout::{RowColumns, RowContent};
 use mandoline_core::owner::stamp::Stamp;
+use mandoline_core::owner::store::RowAlarm;
 
 use crate::error::Error;
 
@@ -28,6 +30,7 @@ pub(crate) struct Claim(pub(crate) Stamp);
 pub(crate) struct Save {
     pub(crate) stamp: Stamp,
     pub(crate) content: RowContent<Bytes>,
+    pub(crate) alarm: RowAlarm,
 }
 
 /// Reads a row's version.
@@ -38,6 +41,7 @@ pub(crate) struct Check;
 pub(crate) struct PackedRow {
     pub(crate) version: Stamp,
     pub(crate) columns: RowColumns<Bytes>,
+    pub(crate) alarm: RowAlarm,
 }
 
 /// What a batch has done for one key.
@@ -69,17 +73,29 @@ impl From<BatchError> for Error {
 }
 
 impl PackedRow {
-    /// Takes the columns `version`, `state`, `base` and `patch`. A base's name of a wrong length
-    /// becomes one that no save has, so the row is found damaged.
+    /// Takes the columns `version`, `state`, `base`, `patch` and `alarm`. A base's name of a wrong
+    /// length becomes one that no save has, so the row is found damaged.
     pub(crate) fn new(
         version: &[u8],
         state: Vec<u8>,
         base: Option<&[u8]>,
         patch: Option<Vec<u8>>,
+        alarm: Option<i64>,
     ) -> Result<Self, Error> {
         let base = base.map(|it| Stamp::from_be_bytes(it).unwrap_or(Stamp::ZERO));
         let columns = RowColumns { state: state.into(), base, patch: patch.map(Bytes::from) };
-        Ok(Self { version: read_stamp(version)?, columns })
+        Ok(Self { version: read_stamp(version)?, columns, alarm: alarm.map(read_time).into() })
+    }
+}
+
+impl Save {
+    /// Returns the parameter for the expression `nullif(coalesce(PARAMETER, alarm), -1)`.
+    pub(crate) const fn alarm_parameter(&self) -> Option<i64> {
+        match self.alarm {
+            RowAlarm::None => Some(-1),
+            RowAlarm::At(time) => Some(time.as_millis().cast_signed()),
+            RowAlarm::Kept => None,
+        }
     }
 }
 
@@ -88,6 +104,11 @@ impl RowRequest<Claim> {
     pub(crate) fn room_bytes(&self) -> usize {
         self.state_bytes.max(UNKNOWN_STATE_MAX_BYTES)
     }
+}
+
+/// Reads the column `alarm`.
+pub(crate) fn read_time(millis: i64) -> WallTime {
+    WallTime::from_millis(millis.max(0).cast_unsigned())
 }
 
 /// Reads the column `stamp` or `version`.

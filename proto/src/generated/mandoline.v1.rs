@@ -766,6 +766,21 @@ pub struct WorkReport {
     pub store_status: ::core::option::Option<StoreStatus>,
     #[prost(message, optional, tag = "9")]
     pub heavy_keys: ::core::option::Option<HeavyKeys>,
+    /// Only from tasks whose keys can have alarms.
+    #[prost(message, optional, tag = "10")]
+    pub alarms: ::core::option::Option<AlarmReport>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AlarmReport {
+    /// The alarms whose last ring has failed.
+    #[prost(uint64, tag = "1")]
+    pub failing: u64,
+    /// The alarms that have waited long for their first ring.
+    #[prost(uint64, tag = "2")]
+    pub overdue: u64,
+    /// Some keys whose alarms fail. The leader reads ten.
+    #[prost(fixed64, repeated, tag = "3")]
+    pub failing_keys: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StoreReport {

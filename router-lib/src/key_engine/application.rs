@@ -4,8 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mandoline_core::model::generation::Generation;
+use mandoline_core::model::wall_time::WallTime;
 use mandoline_core::owner::key_table::{Export, NamedKey, StateDigest, UnloadReason};
-use ring::digest::{SHA256, digest};
+use ring::digest::{Context, SHA256};
+
+use crate::key_engine::wall_clock::WallClock;
 
 /// How long a move waits for one call. The batch's keys are closed meanwhile, and their requests
 /// fail after 10 s.
@@ -33,6 +36,17 @@ pub trait Application: Send + Sync + 'static {
     /// Returns true if state can change without a call of `KeyUse::note_change`.
     fn has_hidden_changes(&self) -> bool {
         false
+    }
+
+    /// Returns the clock of the application's alarms, if it has any. Its exports for a save then
+    /// have their alarm, and without a store it calls `KeyUse::note_alarm`.
+    fn alarm_clock(&self) -> Option<WallClock> {
+        None
+    }
+
+    /// Returns the alarm of a state that was just imported.
+    fn imported_alarm(&self, _key: &NamedKey) -> Option<WallTime> {
+        None
     }
 
     /// Replaces a key's state by an exported one.
@@ -86,8 +100,17 @@ pub enum ExportError {
 pub struct HashedState {
     /// The serialised state.
     pub bytes: Bytes,
-    /// Its digest.
+    /// Its alarm.
+    pub alarm: Option<WallTime>,
+    /// The digest of both.
     pub digest: StateDigest,
+}
+
+impl HashedState {
+    /// Computes the digest.
+    pub fn new(bytes: Bytes, alarm: Option<WallTime>) -> Self {
+        Self { digest: digest_of(&bytes, alarm), bytes, alarm }
+    }
 }
 
 impl TryFrom<Export<Bytes>> for HashedState {
@@ -99,12 +122,17 @@ impl TryFrom<Export<Bytes>> for HashedState {
             Export::Empty => Bytes::new(),
             Export::Busy => return Err(ExportError::Failed(BUSY.to_owned())),
         };
-        Ok(Self { digest: digest_of(&bytes), bytes })
+        Ok(Self::new(bytes, None))
     }
 }
 
-pub(super) fn digest_of(state: &[u8]) -> StateDigest {
-    StateDigest(digest(&SHA256, state).as_ref().try_into().expect("SHA-256 has 32 bytes"))
+/// A new version of the application may find another alarm in the same bytes. The digest covers the
+/// alarm, so that counts as a change, and is saved.
+pub(super) fn digest_of(state: &[u8], alarm: Option<WallTime>) -> StateDigest {
+    let mut context = Context::new(&SHA256);
+    context.update(state);
+    context.update(&alarm.map_or(u64::MAX, WallTime::as_millis).to_be_bytes());
+    StateDigest(context.finish().as_ref().try_into().expect("SHA-256 has 32 bytes"))
 }
 
 const BUSY: &str = "the key is busy, so its state cannot be saved yet";

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use mandoline_core::model::key_hash::KeyText;
 use mandoline_core::model::slice::Slice;
 use mandoline_core::model::time::Time;
+use mandoline_core::model::wall_time::WallTime;
 use mandoline_core::model::work_report::{LossCause, MovedKeys, StayReason, StayingKey};
 use mandoline_core::owner::key_table::{
     KeyLimit, KeyReport, KeyRight, KeyTable, NamedKey, SocketStep, StateHome, StoreLane, TableFull,
@@ -30,6 +31,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tracing::{debug, warn};
 
+use crate::key_engine::alarms::Alarms;
 use crate::key_engine::application::{Application, ImportError, Ownership, digest_of};
 use crate::key_engine::heavy_keys::KeyRankings;
 use crate::key_engine::status::TaskStatus;
@@ -86,6 +88,7 @@ pub struct LoadedKeys {
     pub(super) store_health: StoreHealth,
     pub(super) backlogs: StoreBacklogs,
     pub(super) rankings: KeyRankings,
+    pub(super) alarms: Option<Alarms>,
 }
 
 /// A user of a key. The key is not evicted until this is dropped.
@@ -116,6 +119,11 @@ impl KeyUse {
     /// Records that the key's state is deleted.
     pub fn clear_state(&self) {
         self.keys.with(|table, _| table.clear_state(&self.key));
+    }
+
+    /// Records the key's alarm after a change. Call this under that lock too.
+    pub fn note_alarm(&self, time: Option<WallTime>) {
+        self.keys.note_alarm_in_memory(&self.key, time);
     }
 
     /// Records that nobody waits for the request's handler any more, although it may still run.
@@ -172,7 +180,7 @@ impl KeyUse {
         let result = keys.application.import(key, state.bytes.clone(), ownership).await;
         match result {
             Ok(()) if keys.has_store() => {
-                let digest = digest_of(&state.bytes);
+                let digest = digest_of(&state.bytes, keys.application.imported_alarm(key));
                 keys.with(|table, _| {
                     table.note_carried(key, ownership.token, state.version, digest);
                     if state.is_unflushed {
@@ -182,7 +190,8 @@ impl KeyUse {
                 keys.rankings.note_size(key, state.bytes.len());
             }
             Err(ImportError::Unanswered(_)) => self.abandon(),
-            Ok(()) | Err(ImportError::Refused(_)) => {}
+            Ok(()) => self.note_alarm(keys.application.imported_alarm(key)),
+            Err(ImportError::Refused(_)) => {}
         }
         result.map_err(|error| error.to_string())
     }
@@ -215,7 +224,9 @@ impl LoadedKeys {
         if application.has_hidden_changes() {
             table.expect_hidden_changes();
         }
+        let has_store = home == StateHome::Store;
         Self {
+            alarms: application.alarm_clock().map(|clock| Alarms::new(clock, has_store)),
             application,
             status,
             limit_name,
@@ -239,6 +250,13 @@ impl LoadedKeys {
 
     pub(super) fn has_store(&self) -> bool {
         self.home == StateHome::Store
+    }
+
+    /// With a store, the schedule follows the commits instead, and outlasts evictions.
+    fn note_alarm_in_memory(&self, key: &NamedKey, time: Option<WallTime>) {
+        if let Some(alarms) = self.alarms.as_ref().filter(|_| !self.has_store()) {
+            alarms.set(key, time);
+        }
     }
 
     /// Gives the table an event, and then acts on the losses and calls that result.
@@ -406,7 +424,11 @@ impl LoadedKeys {
         debug!(?reason, keys = keys.len(), "Calling the hook");
         let busy = self.application.evict(*reason, keys).await;
         match &busy {
-            Ok(_) => self.problems.clear(),
+            Ok(busy) => {
+                self.problems.clear();
+                let evicted = keys.iter().filter(|key| !busy.contains(key));
+                evicted.for_each(|key| self.note_alarm_in_memory(key, None));
+            }
             Err(why) if self.problems.is_new(why) => {
                 warn!(?reason, keys = keys.len(), why, "Hook failed");
             }

@@ -8,8 +8,10 @@
 //! * A [`Carrier`] *carries* the state of a key to its next owner, before the key is evicted.
 //! * A `Saver` *saves* each change in the job's database, the [`Store`]. It needs a carrier.
 //!
-//! The engine builds these parts, runs them, and admits requests.
+//! The engine builds these parts, runs them, and admits requests. It also wakes the keys of an
+//! application that has *alarms*.
 
+mod wall_clock;
 mod application;
 #[cfg(feature = "drivers")]
 mod job_store;
@@ -18,12 +20,14 @@ mod store_backlogs;
 mod heavy_keys;
 mod unanswered_loads;
 mod status;
+mod alarms;
 mod loaded_keys;
 mod application_end;
 mod saving;
 mod state_budget;
 mod saver;
 mod store_watch;
+mod ringing;
 mod permit;
 mod carry;
 
@@ -34,18 +38,21 @@ use mandoline_core::owner::key_table::StateHome;
 use tokio::runtime::Handle;
 use tracing::debug;
 
+use crate::key_engine::ringing::Ringer;
 use crate::key_engine::saver::Saver;
 use crate::slicelet::{Builder, NotOwner};
 
 pub use mandoline_core::model::database_identity::DatabaseIdentity;
+pub use mandoline_core::model::wall_time::WallTime;
+pub use mandoline_core::owner::alarms::RingEnd;
 pub use mandoline_core::owner::key_table::{
     Conditions, CopyVoid, Export, KeyLimit, NamedKey, Pressure, ServerState, StateDigest,
     TableFull, Ticket, UnloadReason,
 };
 pub use mandoline_core::owner::stamp::Stamp;
 pub use mandoline_core::owner::store::{
-    Row, SMALL_STATE_MAX_BYTES, STATE_MAX_BYTES, STORE_TIMEOUT, STORED_KEY_MAX_BYTES, Store,
-    StoreNews,
+    ListedAlarm, Row, RowAlarm, SMALL_STATE_MAX_BYTES, STATE_MAX_BYTES, STORE_TIMEOUT,
+    STORED_KEY_MAX_BYTES, Store, StoreNews,
 };
 
 pub use crate::key_engine::application::{
@@ -58,6 +65,9 @@ pub use crate::key_engine::loaded_keys::{KeyUse, LoadedKeys};
 pub use crate::key_engine::permit::{ClosingSocket, LoadError, PauseEnd, Permit};
 pub use crate::key_engine::saving::{Overloaded, SaveError, WorkingCopy};
 pub use crate::key_engine::status::{KeyCounts, TaskStatus};
+pub use crate::key_engine::wall_clock::WallClock;
+#[cfg(feature = "keyed-without-drivers")]
+pub(crate) use crate::key_engine::wall_clock::alarm_time;
 
 /// The settings of an engine.
 pub struct EngineConfig {
@@ -145,7 +155,7 @@ impl KeyEngine {
             .on_release(move |slice| release_runtime.block_on(release_keys.release(slice)))
             .on_removed(move |slices| remove_keys.remove(slices));
         match &self.carrier {
-            Some(carrier) => carrier.configure(builder, runtime),
+            Some(carrier) => carrier.configure(builder, runtime, Arc::clone(&self.keys)),
             None => builder,
         }
     }
@@ -166,6 +176,23 @@ impl KeyEngine {
     /// The part that has to follow the lease's clock, which is virtual in a test service.
     pub(crate) async fn watch_lease(&self) {
         self.keys.status.watch_lease(self.carries()).await;
+    }
+
+    /// Calls `ring` for each key whose alarm may be due, for ever. Run this beside [`Self::run`].
+    pub async fn run_alarms<F>(&self, ring: impl Fn(NamedKey) -> F)
+    where
+        F: Future<Output = Result<RingEnd, String>>,
+    {
+        if let Some(ringer) = Ringer::new(&self.keys, self.saver.as_deref()) {
+            tokio::join!(ringer.run(ring), ringer.report());
+        }
+    }
+
+    /// Waits until the alarms that are due now have rung, or have to wait.
+    pub async fn until_alarms_have_rung(&self) {
+        if let Some(alarms) = &self.keys.alarms {
+            alarms.until_idle().await;
+        }
     }
 
     /// Fails if a key would have to be loaded while the store is behind. Call this before

@@ -13,9 +13,10 @@ use bytes::Bytes;
 use mandoline_core::model::generation::Generation;
 use mandoline_core::model::name::JobName;
 use mandoline_core::model::store_report::StoreOrders;
+use mandoline_core::model::wall_time::WallTime;
 use mandoline_core::owner::key_table::{NamedKey, StateDigest, StepResult, StoreLane, StoreStep};
 use mandoline_core::owner::stamp::Stamp;
-use mandoline_core::owner::store::{Row, Store};
+use mandoline_core::owner::store::{Row, RowAlarm, Store};
 use mandoline_plumbing::log_throttle::LogThrottle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
@@ -72,6 +73,8 @@ struct Chain<'a> {
     /// The chain's place in the backlog of saves, if it has had to wait for memory.
     waiting_save: Option<PendingStatement<'a>>,
     state: Bytes,
+    /// The alarm of that state, if the application has alarms.
+    alarm: Option<WallTime>,
     reservation: Reservation,
     /// The token of the claim.
     token: Generation,
@@ -142,6 +145,7 @@ impl Saver {
             first_turn: (!is_retry && matches!(first, StoreStep::Export(_))).then_some(turn),
             waiting_save: None,
             state: Bytes::new(),
+            alarm: None,
             reservation: self.budget.empty_reservation(),
             token: Generation::ZERO,
         };
@@ -222,7 +226,7 @@ impl Saver {
             let statement = self.keys.backlogs.claims.begin();
             let claim = self.store.claim(&self.job, &chain.key.text, stamp);
             let row = self.while_needed(&chain.key, claim).await?;
-            let Some(Row { version, state }) = row else {
+            let Some(Row { version, state, alarm }) = row else {
                 return Some(self.note_reload(&chain.key, "another task has claimed it"));
             };
             statement.commit(state.len());
@@ -233,9 +237,10 @@ impl Saver {
                 continue;
             }
             chain.state = state;
+            chain.alarm = alarm.time().filter(|_| self.keys.alarms.is_some());
             chain.token = stamp.token;
             self.keys.rankings.note_size(&chain.key, chain.state.len());
-            return Some(StepResult::Claimed(version, digest_of(&chain.state)));
+            return Some(StepResult::Claimed(version, digest_of(&chain.state, chain.alarm)));
         }
     }
 
@@ -253,7 +258,15 @@ impl Saver {
             self.loads.note_answer(key.hash);
         }
         match imported {
-            Ok(()) => StepResult::Imported,
+            Ok(()) => {
+                // An earlier version may have saved the row without its alarm. A ring mends that.
+                if let Some(alarms) = &self.keys.alarms
+                    && self.keys.application.imported_alarm(key) != chain.alarm
+                {
+                    alarms.schedule().hint(key, WallTime::ZERO);
+                }
+                StepResult::Imported
+            }
             Err(ImportError::Refused(why)) => self.note_refusal(key, &why),
             Err(ImportError::Unanswered(why)) => {
                 self.keys.store_health.note_failure(&why);
@@ -271,7 +284,7 @@ impl Saver {
             };
             let exported = self.keys.application.export_if_changed(&chain.key, saved).await;
             drop(turn);
-            let HashedState { bytes, digest } = match exported {
+            let HashedState { bytes, alarm, digest } = match exported {
                 Ok(Some(state)) if Some(state.digest) != saved => state,
                 Ok(_) => {
                     return StepResult::Exported(saved.expect("only a saved state is unchanged"));
@@ -281,6 +294,7 @@ impl Saver {
 
             let Err(no_room) = chain.reservation.try_cover(bytes.len()) else {
                 chain.state = bytes;
+                chain.alarm = alarm;
                 return StepResult::Exported(digest);
             };
             drop(bytes);
@@ -292,11 +306,20 @@ impl Saver {
     async fn save(&self, chain: &mut Chain<'_>, version: Stamp) -> Option<StepResult> {
         let statement =
             chain.waiting_save.take().unwrap_or_else(|| self.keys.backlogs.saves.begin());
-        let row = Row { version, state: chain.state.clone() };
-        self.keys.rankings.note_size(&chain.key, chain.state.len());
-        if !self.while_needed(&chain.key, self.store.save(&self.job, &chain.key.text, row)).await? {
-            return Some(StepResult::Refused);
-        }
+        let Chain { key, state, alarm, .. } = &*chain;
+        let alarms = self.keys.alarms.as_ref();
+        let knows_alarm = alarms.is_some() || state.is_empty();
+        let row_alarm = if knows_alarm { (*alarm).into() } else { RowAlarm::Kept };
+        let row = Row { version, state: state.clone(), alarm: row_alarm };
+        self.keys.rankings.note_size(key, state.len());
+        match self.while_needed(key, self.store.save(&self.job, &key.text, row)).await {
+            Some(true) => alarms.inspect(|alarms| alarms.set(key, *alarm)),
+            Some(false) => return Some(StepResult::Refused),
+            None => {
+                alarms.inspect(|alarms| alarms.expect_late_saves());
+                return None;
+            }
+        };
         self.keys.store_health.note_save(statement.commit(chain.state.len()));
         self.keys.status.counts().store_saves.fetch_add(1, Ordering::Relaxed);
         Some(StepResult::Saved)

@@ -1,20 +1,23 @@
 //! The configuration of a map, and its start.
 
-use std::marker::PhantomData;
+use std::fmt::Display;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use mandoline_core::model::name::JobName;
+use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::clerk::{self, Clerk};
 use crate::env::{EnvError, Environment};
 use crate::key_engine::{
-    CarryConfig, EngineConfig, KeyEngine, KeyLimit, PeerGroup, Store, TaskStatus,
+    CarryConfig, EngineConfig, KeyEngine, KeyLimit, PeerGroup, Store, TaskStatus, WallClock,
 };
+use crate::keyed::alarm::AlarmHandler;
 use crate::keyed::codec::Codec;
 use crate::keyed::default_store::open_default_store;
+use crate::keyed::entry::Entry;
 use crate::keyed::error::StartError;
 use crate::keyed::hold::NewHolds;
 use crate::keyed::map::{Keyed, MapInner};
@@ -45,7 +48,8 @@ pub struct Builder<T> {
     has_chosen_store: bool,
     codec: Codec,
     checks_updates: bool,
-    value: PhantomData<fn() -> T>,
+    alarm: Option<AlarmHandler<T>>,
+    pub(crate) clock: WallClock,
 }
 
 impl<T: Value> Keyed<T> {
@@ -70,7 +74,8 @@ impl<T: Value> Keyed<T> {
             has_chosen_store: false,
             codec: Codec::default(),
             checks_updates: true,
-            value: PhantomData,
+            alarm: None,
+            clock: WallClock::default(),
         }
     }
 }
@@ -101,6 +106,50 @@ impl<T: Value> Builder<T> {
     pub fn memory_only(mut self) -> Self {
         self.store = None;
         self.has_chosen_store = true;
+        self
+    }
+
+    /// Gives each key an alarm. `time_of` says when a value wants to be woken, if ever, and must
+    /// depend on the value alone. At that time the key's owner calls `handle`, with no request.
+    ///
+    /// The time is saved in the same commit as the value, and moves with the key. So an alarm
+    /// outlasts whatever the value outlasts, and its key need not be in memory.
+    ///
+    /// ```no_run
+    /// # use std::time::SystemTime;
+    /// # use mandoline::keyed::{Entry, Error, Keyed};
+    /// #[derive(Default, serde::Serialize, serde::Deserialize)]
+    /// struct Auction { ends: Option<SystemTime>, is_closed: bool }
+    ///
+    /// async fn close(auction: Entry<Auction>) -> Result<(), Error> {
+    ///     let now = auction.now();
+    ///     // A last bid may have extended the auction since the alarm began.
+    ///     auction.update(|it| it.is_closed |= it.ends.take_if(|ends| *ends <= now).is_some()).await
+    /// }
+    ///
+    /// # async fn start() -> Result<(), Box<dyn std::error::Error>> {
+    /// let auctions = Keyed::<Auction>::from_env("auctions")?.alarm(|it| it.ends, close).start()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// The handler has to change the value so that it names another time, or none. If it does all
+    /// its work in that one update, the work takes effect exactly once. Anything that it does
+    /// before, such as a call of another service, happens at least once.
+    ///
+    /// An alarm fails if its handler returns an error, panics, takes over 30 s, or leaves the time
+    /// as it was. The task logs that, and retries after 1 s, 2 s and so on up to a minute, for ever.
+    /// Up to 128 handlers run at once, on the runtime that has called [`Self::start`].
+    pub fn alarm<F, E>(
+        mut self,
+        time_of: fn(&T) -> Option<SystemTime>,
+        handle: impl Fn(Entry<T>) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Display,
+    {
+        self.alarm = Some(AlarmHandler::new(time_of, handle));
         self
     }
 
@@ -142,22 +191,28 @@ impl<T: Value> Builder<T> {
         if self.slicelet.movable.is_some() {
             return Err(StartError::OwnState);
         }
-        self.check_store_is_shared()?;
+        if self.alarm.is_some() && Handle::try_current().is_err() {
+            return Err(StartError::NoRuntime);
+        }
+        self.check_store()?;
         if !self.slicelet.ensure_peer_port() {
             return Err(StartError::NoPeerPort);
         }
         self.slicelet.job_and_assigners()?;
         if !self.has_chosen_store {
             self.store = open_default_store(&self.slicelet)?;
-            self.check_store_is_shared()?;
+            self.check_store()?;
         }
         TaskIdentity::of(&self.slicelet).start_once(|| self.start_threads())
     }
 
-    fn check_store_is_shared(&self) -> Result<(), StartError> {
-        let is_file = self.store.as_ref().is_some_and(|store| store.is_local());
-        if is_file && self.slicelet.loopback_ip().is_none() {
+    fn check_store(&self) -> Result<(), StartError> {
+        let Some(store) = &self.store else { return Ok(()) };
+        if store.is_local() && self.slicelet.loopback_ip().is_none() {
             return Err(StartError::LocalStore);
+        }
+        if self.alarm.is_some() && !store.takes_alarms() {
+            return Err(StartError::StoreWithoutAlarms);
         }
         Ok(())
     }
@@ -208,7 +263,11 @@ impl<T: Value> Builder<T> {
             steps,
             outcome: OnceLock::new(),
         });
-        Ok(Keyed(Arc::new(MapInner { values, task, clerk, listen_address })))
+        let map = Keyed(Arc::new(MapInner { values, task, clerk, listen_address }));
+        if let Some(alarm) = self.alarm {
+            alarm.start(&map, Handle::current());
+        }
+        Ok(map)
     }
 
     /// Configures the clerk from the slicelet's settings, which may override the environment. A key
@@ -218,13 +277,19 @@ impl<T: Value> Builder<T> {
         Clerk::builder(job).sources(assigners).named(task).connector(connector.clone().unshared())
     }
 
-    fn value_settings(&self) -> ValueSettings {
+    fn value_settings(&self) -> ValueSettings<T> {
         let update_check = match self.store {
             Some(_) => UpdateCheck::Store,
             None if self.checks_updates => UpdateCheck::Backup,
             None => UpdateCheck::None,
         };
-        ValueSettings { max_keys: self.key_count_max(), codec: self.codec, update_check }
+        ValueSettings {
+            max_keys: self.key_count_max(),
+            codec: self.codec,
+            update_check,
+            alarm_of: self.alarm.as_ref().map(|alarm| alarm.time_of),
+            clock: self.clock.clone(),
+        }
     }
 
     fn key_count_max(&self) -> usize {

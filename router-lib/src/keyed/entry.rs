@@ -2,13 +2,16 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::SystemTime;
 
+use futures_util::Stream;
+use futures_util::stream::unfold;
 use http::Extensions;
 use mandoline_core::model::generation::Generation;
 
 use crate::keyed::error::Error;
 use crate::keyed::hold::Hold;
-use crate::keyed::values::{Value, Values};
+use crate::keyed::values::{Effect, Value, Values};
 
 /// Access to the value of one key that this task owns.
 ///
@@ -59,7 +62,75 @@ impl<T: Value> Entry<T> {
     /// The update is undone if `change` panics ([`Error::Panicked`]), or if the value cannot be
     /// serialised and read back ([`Error::InvalidValue`]). Fields that serde skips are then reset.
     pub async fn update<R>(&self, change: impl FnOnce(&mut T) -> R) -> Result<R, Error> {
+        let change = |value: &mut T, _| (change(value), Effect::Changed);
         self.hold().write(|user| self.0.values.update(user, change)).await
+    }
+
+    /// Calls `change` with a copy of the value, or with `None` if the key has no value. If it
+    /// returns `Ok`, the copy takes the value's place, and `None` deletes the value. If it returns
+    /// an error, the key stays as it was.
+    ///
+    /// ```
+    /// # use mandoline::keyed::Entry;
+    /// async fn withdraw(wallet: Entry<u64>, amount: u64) -> Result<(), Box<dyn std::error::Error>> {
+    ///     wallet
+    ///         .try_update(|balance| {
+    ///             let balance = balance.as_mut().ok_or("there is no such wallet")?;
+    ///             *balance = balance.checked_sub(amount).ok_or("the balance is too low")?;
+    ///             Ok(())
+    ///         })
+    ///         .await
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns the closure's error, or one of those of [`Self::update`]. So a full task does not
+    /// call it for an absent key.
+    pub async fn try_update<R, E: From<Error>>(
+        &self,
+        change: impl FnOnce(&mut Option<T>) -> Result<R, E>,
+    ) -> Result<R, E>
+    where
+        T: Clone,
+    {
+        let change = |value: &mut T, is_new: bool| {
+            let mut copy = (!is_new).then(|| value.clone());
+            let result = change(&mut copy);
+            let effect = match copy {
+                _ if result.is_err() => Effect::Unchanged,
+                None => Effect::Removed,
+                Some(copy) => {
+                    *value = copy;
+                    Effect::Changed
+                }
+            };
+            (result, effect)
+        };
+        self.hold().write(|user| self.0.values.update(user, change)).await?
+    }
+
+    /// Yields what `view` makes of the value: at once, and then after each change, once that is
+    /// saved. A reader that falls behind skips to the newest value.
+    ///
+    /// The stream ends when the key is about to move, or cannot be read, so its client has to
+    /// reconnect. It makes the entry interruptible, as [`Self::leaving`] does. Keep polling it,
+    /// because the key's move waits until the stream has ended or is dropped.
+    pub fn watch<V, F>(self, view: F) -> impl Stream<Item = V> + Send + use<T, V, F>
+    where
+        V: Send,
+        F: FnMut(&T) -> V + Send,
+    {
+        let changes = self.0.values.watchers.subscribe(&self.hold().key.text);
+        unfold((self, changes, view), |(entry, mut changes, mut view)| async move {
+            tokio::select! {
+                biased;
+                () = entry.leaving() => return None,
+                () = changes.changed() => {}
+            }
+            let item = entry.read(&mut view).await.ok()?;
+            Some((item, (entry, changes, view)))
+        })
     }
 
     /// Deletes the value and returns it, which makes room for another key. After
@@ -75,6 +146,12 @@ impl<T: Value> Entry<T> {
     /// only for work whose client reconnects, such as a socket or a subscription. Cancel safe.
     pub async fn leaving(&self) {
         self.hold().leaving().await;
+    }
+
+    /// Returns the time by the clock of the map's alarms. That is the system's, except in a test
+    /// service.
+    pub fn now(&self) -> SystemTime {
+        self.0.values.clock().system_time()
     }
 
     /// Returns the key.

@@ -209,6 +209,12 @@ pub enum StartError {
         "tasks on other hosts cannot share an SQLite file: use PostgreSQL, or an address on loopback"
     )]
     LocalStore,
+    /// The map has alarms, and its store has the tables of Mandoline 0.1.1.
+    #[error("the store's tables have no place for alarms: run `mandoline store upgrade`")]
+    StoreWithoutAlarms,
+    /// The map has alarms, and was started outside of a tokio runtime.
+    #[error("the handler of alarms needs a tokio runtime: call start from within one")]
+    NoRuntime,
     /// The slicelet's builder has state of its own.
     #[error("Keyed moves its values itself: remove the call of state from the slicelet's builder")]
     OwnState,

@@ -65,7 +65,13 @@
 //!
 //! The map's layer also holds back each response, and each frame of its body, until the key's
 //! earlier changes are saved. It cannot see the messages of a WebSocket, so send only what an
-//! entry's method has returned, and never from within a closure.
+//! entry's method has returned, such as the views of [`Entry::watch`], and never from within a
+//! closure.
+//!
+//! # Alarms
+//!
+//! A value can name a time at which the task calls your handler, with no request, and also after a
+//! move or a crash: see [`Builder::alarm`].
 //!
 //! # Changing the type
 //!
@@ -86,11 +92,13 @@ mod cbor;
 mod fields;
 mod codec;
 mod slot_value;
+mod watchers;
 mod values;
 mod hold;
 mod entry;
 pub(crate) mod task;
 mod map;
+mod alarm;
 mod running;
 mod default_store;
 mod builder;

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use mandoline_plumbing::lock::lock;
@@ -11,12 +12,13 @@ use serde::de::DeserializeOwned;
 use tokio::task::spawn_blocking;
 
 use crate::key_engine::{
-    Application, Export, ExportError, ImportError, KeyUse, NamedKey, Ownership, Ticket,
-    UnloadReason,
+    Application, Export, ExportError, HashedState, ImportError, KeyUse, NamedKey, Ownership,
+    StateDigest, Ticket, UnloadReason, WallClock, WallTime, alarm_time,
 };
 use crate::keyed::codec::{Codec, catch_panic, discard};
 use crate::keyed::error::Error;
 use crate::keyed::slot_value::SlotValue;
+use crate::keyed::watchers::Watchers;
 use crate::startup_warning::warn_or_print;
 
 /// With a million keys, a shard that grows moves only a few thousand of them under its lock.
@@ -37,7 +39,8 @@ impl<T: Default + Serialize + DeserializeOwned + Send + 'static> Value for T {}
 /// ticket.
 pub(super) struct Values<T> {
     shards: Box<[Mutex<Shard<T>>]>,
-    settings: ValueSettings,
+    settings: ValueSettings<T>,
+    pub(super) watchers: Arc<Watchers>,
     full: Warning,
     failed_updates: Warning,
     failed_exports: Warning,
@@ -45,10 +48,12 @@ pub(super) struct Values<T> {
 }
 
 /// How a map treats its values.
-pub(super) struct ValueSettings {
+pub(super) struct ValueSettings<T> {
     pub(super) max_keys: usize,
     pub(super) codec: Codec,
     pub(super) update_check: UpdateCheck,
+    pub(super) alarm_of: AlarmOf<T>,
+    pub(super) clock: WallClock,
 }
 
 /// Who checks that a changed value can be read back, and has the one from before.
@@ -62,19 +67,33 @@ pub(super) enum UpdateCheck {
     None,
 }
 
+/// What a closure has done with its value.
+pub(super) enum Effect {
+    Changed,
+    Unchanged,
+    Removed,
+}
+
+/// The program's function for the time of a value's alarm, if it has one.
+type AlarmOf<T> = Option<fn(&T) -> Option<SystemTime>>;
+
 type Shard<T> = HashMap<Arc<str>, Slot<T>>;
 
 /// The place of a value. It is empty if the value was removed while a thread waited for the lock.
 type Slot<T> = Arc<Mutex<Option<SlotValue<T>>>>;
 
+/// A serialised value, and its alarm.
+type Encoded = (Bytes, Option<WallTime>);
+
 /// The result of an operation, which no caller may see before the ticket is saved.
 pub(super) type Unsaved<R> = (R, Option<Ticket>);
 
 impl<T: Value> Values<T> {
-    pub(super) fn new(settings: ValueSettings) -> Self {
+    pub(super) fn new(settings: ValueSettings<T>) -> Self {
         Self {
             shards: (0..SHARDS).map(|_| Mutex::default()).collect(),
             settings,
+            watchers: Arc::default(),
             full: Warning::default(),
             failed_updates: Warning::default(),
             failed_exports: Warning::default(),
@@ -84,6 +103,10 @@ impl<T: Value> Values<T> {
 
     pub(super) fn len(&self) -> usize {
         self.shards.iter().map(|shard| lock(shard).len()).sum()
+    }
+
+    pub(super) const fn clock(&self) -> &WallClock {
+        &self.settings.clock
     }
 
     pub(super) fn read<R>(
@@ -101,10 +124,19 @@ impl<T: Value> Values<T> {
         Ok((result.ok_or(Error::Panicked)?, ticket))
     }
 
+    pub(super) fn read_alarm(&self, user: &KeyUse) -> Result<Unsaved<Option<WallTime>>, Error> {
+        let slot = self.slot(user.key());
+        let content = slot.as_deref().map(lock);
+        let ticket = user.ticket()?;
+        let held = content.as_deref().and_then(Option::as_ref);
+        Ok((held.map_or(Ok(None), |held| alarm_of(self.settings.alarm_of, held))?, ticket))
+    }
+
+    /// `change` also learns whether the key is new, and so has only just got the default.
     pub(super) fn update<R>(
         &self,
         user: &KeyUse,
-        change: impl FnOnce(&mut T) -> R,
+        change: impl FnOnce(&mut T, bool) -> (R, Effect),
     ) -> Result<Unsaved<R>, Error> {
         // A round is repeated if another thread has just added or removed the key.
         loop {
@@ -119,10 +151,21 @@ impl<T: Value> Values<T> {
             }
             let ticket = user.note_change()?;
             let value = held.value_mut()?;
-            let changed = catch_panic(|| change(value)).ok_or(Error::Panicked);
-            let error = match changed.and_then(|it| self.check(user.key(), held).map(|()| it)) {
-                Ok(result) => return Ok((result, ticket)),
-                Err(error) => error,
+            let error = match catch_panic(|| change(value, is_new)) {
+                None => Error::Panicked,
+                Some((result, Effect::Changed)) => match self.accept(user, held) {
+                    Ok(()) => return Ok((result, ticket)),
+                    Err(error) => error,
+                },
+                Some((result, Effect::Unchanged)) if !is_new => return Ok((result, ticket)),
+                Some((result, Effect::Unchanged | Effect::Removed)) => {
+                    self.unlink(user);
+                    if !is_new {
+                        self.watchers.note_change(&user.key().text);
+                    }
+                    discard(content.take());
+                    return Ok((result, ticket));
+                }
             };
 
             // The value may be half changed, so it must be neither served, moved nor saved. The
@@ -144,18 +187,44 @@ impl<T: Value> Values<T> {
         };
         let ticket = user.note_change()?;
         self.unlink(user);
+        self.watchers.note_change(&user.key().text);
         Ok((content.take().map(SlotValue::into_value), ticket))
     }
 
-    /// Fails if a changed value could not move, so that its update is not acknowledged.
-    fn check(&self, key: &NamedKey, held: &mut SlotValue<T>) -> Result<(), Error> {
-        if self.settings.update_check != UpdateCheck::Backup {
-            return Ok(());
+    /// Makes a change known. Fails if the value could not move, so that its update is undone.
+    fn accept(&self, user: &KeyUse, held: &mut SlotValue<T>) -> Result<(), Error> {
+        let alarm = alarm_of(self.settings.alarm_of, held)?;
+        if self.settings.update_check == UpdateCheck::Backup {
+            held.back_up(self.settings.codec).map_err(|why| {
+                self.failed_updates.show(user.key(), "is not updated", &why);
+                Error::InvalidValue
+            })?;
         }
-        held.back_up(self.settings.codec).map_err(|why| {
-            self.failed_updates.show(key, "is not updated", &why);
-            Error::InvalidValue
-        })
+        user.note_alarm(alarm);
+        self.watchers.note_change(&user.key().text);
+        Ok(())
+    }
+
+    /// Serialises a key's value, and finds its alarm under the same lock.
+    async fn encode(&self, key: &NamedKey) -> Result<Option<Encoded>, ExportError> {
+        let Some(slot) = self.slot(key) else { return Ok(None) };
+        let ValueSettings { codec, alarm_of: time_of, .. } = self.settings;
+        let encode = move |held: &SlotValue<T>| {
+            let bytes = held.encode(codec)?;
+            let alarm = alarm_of(time_of, held).map_err(|_| ALARM_PANICKED)?;
+            Ok::<_, String>((bytes.into(), alarm))
+        };
+        let unlocked = slot.try_lock().ok().map(|content| content.as_ref().map(encode));
+        let encoded = match unlocked {
+            Some(encoded) => encoded,
+            // A closure has the value. All keys share this thread, so another one waits for it.
+            None => spawn_blocking(move || lock(&slot).as_ref().map(encode))
+                .await
+                .map_err(|error| ExportError::Failed(error.to_string()))?,
+        };
+        (encoded.transpose())
+            .inspect_err(|why| self.warn_of_move(&self.failed_exports, key, "cannot leave", why))
+            .map_err(ExportError::InvalidState)
     }
 
     /// Adds a key's slot, and returns false if the key has one already.
@@ -179,6 +248,7 @@ impl<T: Value> Values<T> {
         let mut shard = self.shard(user.key());
         shard.remove(&user.key().text);
         user.clear_state();
+        user.note_alarm(None);
     }
 
     fn warn_of_move(&self, warning: &Warning, key: &NamedKey, effect: &str, cause: &str) {
@@ -200,22 +270,27 @@ impl<T: Value> Values<T> {
 #[tonic::async_trait]
 impl<T: Value> Application for Values<T> {
     async fn export(&self, key: &NamedKey) -> Result<Export<Bytes>, ExportError> {
-        let Some(slot) = self.slot(key) else { return Ok(Export::Empty) };
-        let codec = self.settings.codec;
-        let encode = move |held: &SlotValue<T>| held.encode(codec);
-        let unlocked = slot.try_lock().ok().map(|content| content.as_ref().map(encode));
-        let encoded = match unlocked {
-            Some(encoded) => encoded,
-            // A closure has the value. All keys share this thread, so another one waits for it.
-            None => spawn_blocking(move || lock(&slot).as_ref().map(encode))
-                .await
-                .map_err(|error| ExportError::Failed(error.to_string()))?,
-        };
-        let Some(bytes) = encoded else { return Ok(Export::Empty) };
-        let bytes = bytes
-            .inspect_err(|why| self.warn_of_move(&self.failed_exports, key, "cannot leave", why))
-            .map_err(ExportError::InvalidState)?;
-        Ok(Export::State(bytes.into()))
+        Ok(self.encode(key).await?.map_or(Export::Empty, |(bytes, _)| Export::State(bytes)))
+    }
+
+    async fn export_if_changed(
+        &self,
+        key: &NamedKey,
+        _: Option<StateDigest>,
+    ) -> Result<Option<HashedState>, ExportError> {
+        let (bytes, alarm) = self.encode(key).await?.unwrap_or_default();
+        Ok(Some(HashedState::new(bytes, alarm)))
+    }
+
+    fn alarm_clock(&self) -> Option<WallClock> {
+        self.settings.alarm_of.map(|_| self.settings.clock.clone())
+    }
+
+    fn imported_alarm(&self, key: &NamedKey) -> Option<WallTime> {
+        let time_of = self.settings.alarm_of?;
+        let slot = self.slot(key)?;
+        // If the function panics, the alarm has to fail, so that somebody notices.
+        alarm_of(Some(time_of), lock(&slot).as_ref()?).unwrap_or(Some(WallTime::ZERO))
     }
 
     async fn import(&self, key: &NamedKey, state: Bytes, _: Ownership) -> Result<(), ImportError> {
@@ -245,6 +320,12 @@ impl<T: Value> Application for Values<T> {
     }
 }
 
+fn alarm_of<T: Value>(time_of: AlarmOf<T>, held: &SlotValue<T>) -> Result<Option<WallTime>, Error> {
+    let Some(time_of) = time_of else { return Ok(None) };
+    let value = held.value()?;
+    Ok(catch_panic(|| time_of(value)).ok_or(Error::Panicked)?.map(alarm_time))
+}
+
 fn new_slot<T>(value: SlotValue<T>) -> Slot<T> {
     Arc::new(Mutex::new(Some(value)))
 }
@@ -264,3 +345,5 @@ impl Warning {
         }
     }
 }
+
+const ALARM_PANICKED: &str = "the function for the time of its alarm has panicked";

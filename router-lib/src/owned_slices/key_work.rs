@@ -7,7 +7,7 @@ use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::store_report::{HeavyKeys, StoreOrders, StoreReport, StoreStatus};
 use mandoline_core::model::time::Time;
 use mandoline_core::model::work_report::{
-    CarryReport, LossCause, Losses, PendingWork, ServerFaults, WorkReport,
+    AlarmReport, CarryReport, LossCause, Losses, PendingWork, ServerFaults, WorkReport,
 };
 use mandoline_core::owner::finishing::{Finisher, StatePath};
 use mandoline_core::session::StateLedger;
@@ -48,6 +48,7 @@ pub(crate) struct WorkLedger {
     pub(crate) heavy_keys: Option<HeavyKeys>,
     /// The leader's answer to those three.
     pub(crate) store_orders: StoreOrders,
+    pub(crate) alarms: Option<AlarmReport>,
     /// Why the latest key could not be carried.
     pub(crate) problem: Option<String>,
     /// Stays empty unless the task transfers state in an exclusive job.
@@ -110,6 +111,7 @@ impl WorkLedger {
             carry: self.carry,
             store_status: self.store_status.clone(),
             heavy_keys: self.heavy_keys.clone(),
+            alarms: self.alarms.clone(),
             store: self
                 .store
                 .clone()

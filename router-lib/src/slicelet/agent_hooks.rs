@@ -5,7 +5,7 @@ use std::time::Duration;
 use mandoline_access::certificate::CertificateName;
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::slice::Slice;
-use mandoline_core::model::work_report::ServerFaults;
+use mandoline_core::model::work_report::{AlarmReport, ServerFaults};
 use mandoline_core::owner::finishing::OwnerHealth;
 use mandoline_plumbing::lock::lock;
 use tonic::Status;
@@ -17,6 +17,11 @@ impl Slicelet {
     /// Reports the server's faults. Each fault raises an alarm.
     pub fn report_server(&self, faults: ServerFaults) {
         lock(&self.owned.ledger).server = Some(faults);
+    }
+
+    /// Reports the alarms of keys that are late.
+    pub fn report_alarms(&self, report: AlarmReport) {
+        lock(&self.owned.ledger).alarms = Some(report);
     }
 
     /// Keeps a key here until it is idle. Call this while you have a guard of the key. Returns

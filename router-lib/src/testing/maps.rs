@@ -4,7 +4,7 @@
 //! other threads, so the clock waits for that. Otherwise a slow machine would miss deadlines.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use mandoline_plumbing::lock::lock;
 use tokio::task::JoinHandle;
@@ -50,7 +50,8 @@ impl TestService {
         name: &str,
         describe: impl FnOnce(keyed::Builder<T>) -> keyed::Builder<T>,
     ) -> Result<Keyed<T>, Error> {
-        let builder = describe(Keyed::builder(self.task_builder(name)?));
+        let mut builder = describe(Keyed::builder(self.task_builder(name)?));
+        builder.clock = self.wall_clock.clone();
         let start = |builder| self.start_task(name, builder, self.runtime.callbacks.clone());
         let started = builder.assemble(self.peers.clone(), self.clerk()?, start);
         let map = started.map_err(|why| Error::Task(name.to_owned(), why))?;
@@ -67,6 +68,19 @@ impl TestService {
         let has_waited = || self.is_settled() || self.control_plane.now() >= deadline;
         self.advance_until("every key is served", has_waited).await?;
         Ok(map)
+    }
+
+    /// Returns the date by the service's clock, as `Entry::now` does. It begins at the system's.
+    pub fn now(&self) -> SystemTime {
+        self.wall_clock.system_time()
+    }
+
+    /// Waits for the handlers of the alarms that are due, so that each sees its own time.
+    pub(super) async fn ring_alarms(&self) {
+        let tasks: Vec<_> = lock(&self.maps).values().map(|map| Arc::clone(&map.task)).collect();
+        for task in tasks {
+            task.until_alarms_have_rung().await;
+        }
     }
 
     /// Drains the map of a task, if it has one.

@@ -10,7 +10,7 @@
 //! of a guard follow the service's clock, which moves in steps of 50 ms. Callbacks and clerks have
 //! threads of their own and run in real time, so a slow callback ends some steps later. The timeout
 //! of `Clerk::wait_for`, the ages in `Clerk::state` and the wait of `Guard::lost` do not use the
-//! service's clock either.
+//! service's clock either. The alarms of a map do, and the clock waits for their handlers.
 //!
 //! A call with invalid arguments returns an error and changes nothing. The slicelet of a paused
 //! task still answers, as the threads of a stalled process may when it continues.
@@ -98,6 +98,8 @@ pub struct TestService {
     /// Lets the maps pass values to each other without a connection.
     #[cfg(feature = "keyed-without-drivers")]
     peers: crate::key_engine::PeerGroup,
+    #[cfg(feature = "keyed-without-drivers")]
+    wall_clock: crate::key_engine::WallClock,
 }
 
 struct TestTask {
@@ -198,6 +200,10 @@ impl Builder {
         let tasks = Mutex::default();
         let clerks = Mutex::default();
         let service = TestService {
+            #[cfg(feature = "keyed-without-drivers")]
+            wall_clock: crate::key_engine::WallClock::following(LeaseClock::manual(Arc::clone(
+                &control_plane.nanos,
+            ))),
             control_plane,
             runtime,
             sessions,
@@ -382,6 +388,8 @@ impl TestService {
         loop {
             let step = left.min(STEP);
             self.runtime.step(step).await;
+            #[cfg(feature = "keyed-without-drivers")]
+            self.ring_alarms().await;
             left -= step;
             if left.is_zero() {
                 break;

@@ -11,9 +11,11 @@ CREATE TABLE mandoline_state (
     is_empty boolean GENERATED ALWAYS AS (octet_length(state) = 0) STORED,
     base bytea,
     patch bytea,
+    alarm bigint,
     PRIMARY KEY (job, key)
 );
 CREATE INDEX ON mandoline_state (job) WHERE is_empty;
+CREATE INDEX mandoline_state_alarms ON mandoline_state (job, alarm, key) WHERE alarm IS NOT NULL;
 INSERT INTO mandoline_store VALUES (2, '5f0c1d7e9a3b4c2d8e6f0a1b2c3d4e5f');
 INSERT INTO mandoline_jobs VALUES ('kv', '\x000000000000000102');
 INSERT INTO mandoline_state (job, key, stamp, version, state) VALUES (
@@ -40,4 +42,12 @@ INSERT INTO mandoline_state (job, key, stamp, version, state, base, patch) VALUE
     '\x502a4d181800000000000000000000010000000000000001000000000000000828b52ffd24129100006120636172742077697468206170706c6573ec79cf66',
     '\x000000000000000100000000000000010000000000000008',
     '\x502a4d181800000000000000000000010000000000000001000000000000000928b52ffd241c8500005020616e642070656172730100e54d2027709d8a'
+);
+INSERT INTO mandoline_state (job, key, stamp, version, state, alarm) VALUES (
+    'kv',
+    '\x647565',
+    '\x00000000000000010000000000000001000000000000000a',
+    '\x00000000000000010000000000000001000000000000000a',
+    '\x63617274',
+    1800000000000
 );

@@ -28,22 +28,26 @@ pub(super) struct BatchStatement {
 }
 
 impl BatchStatement {
-    /// Takes the job, and for each key the columns `key`, `stamp`, `state`, `base` and `patch`. A
-    /// null leaves `state` alone. Returns a row for each key: true if it is saved, false if it is
-    /// refused, or null if it is locked; and whether it lacks the base of its patch.
+    /// Takes the job, and for each key the columns `key`, `stamp`, `state`, `base`, `patch` and
+    /// `alarm`. A null leaves `state` or `alarm` alone. Returns a row for each key: true if it is
+    /// saved, false if it is refused, or null if it is locked; and whether it lacks the base of its
+    /// patch.
     ///
     /// In format 1 this would leave a row's base in place, so there it checks the tables' format.
     pub(super) fn save(format: Format) -> Self {
         let is_fenced = format.choose("(SELECT format FROM mandoline_store) <> 1", "false");
         let base = format.choose("NULL::bytea AS base", "base");
-        let more_changes = format.choose("", ", base = b.base, patch = b.patch");
+        let more_changes = format.choose(
+            "",
+            ", base = b.base, patch = b.patch, alarm = nullif(coalesce(b.alarm, s.alarm), -1)",
+        );
         let body = format!(
             "WITH batch AS MATERIALIZED (
                 SELECT b.*, free.tableoid AS part, free.ctid AS place,
                     free.stamp > b.stamp OR {is_fenced} AS is_fenced,
                     b.patch IS NOT NULL AND free.base IS DISTINCT FROM b.base AS lacks_base
-                FROM unnest($2, $3, $4, $5, $6)
-                    WITH ORDINALITY AS b (key, stamp, state, base, patch, number)
+                FROM unnest($2, $3, $4, $5, $6, $7)
+                    WITH ORDINALITY AS b (key, stamp, state, base, patch, alarm, number)
                 LEFT JOIN LATERAL (
                     SELECT tableoid, ctid, stamp, {base} FROM mandoline_state
                     WHERE job = $1 AND key = b.key FOR NO KEY UPDATE SKIP LOCKED
@@ -62,7 +66,8 @@ impl BatchStatement {
             END, lacks_base AND place IS NOT NULL, {DURABLY}, {ORIGIN}
             FROM batch AS b ORDER BY number"
         );
-        let parameters = ["text", "bytea[]", "bytea[]", "bytea[]", "bytea[]", "bytea[]"];
+        let parameters =
+            ["text", "bytea[]", "bytea[]", "bytea[]", "bytea[]", "bytea[]", "bigint[]"];
         Self::new(format, "save", &parameters, "is_saved boolean, is_unpatched boolean", body)
     }
 
@@ -71,7 +76,8 @@ impl BatchStatement {
     pub(super) fn save_one(format: Format) -> Self {
         let fits =
             format.choose("(SELECT format FROM mandoline_store) = 1", "($6 IS NULL OR base = $5)");
-        let more_changes = format.choose("", ", base = $5, patch = $6");
+        let more_changes =
+            format.choose("", ", base = $5, patch = $6, alarm = nullif(coalesce($7, alarm), -1)");
         let body = format!(
             "UPDATE mandoline_state
             SET stamp = $3, version = $3, state = coalesce($4, state), used_at = now() {more_changes}
@@ -81,7 +87,7 @@ impl BatchStatement {
             )
             RETURNING true, {DURABLY}, {ORIGIN}"
         );
-        let parameters = ["text", "bytea", "bytea", "bytea", "bytea", "bytea"];
+        let parameters = ["text", "bytea", "bytea", "bytea", "bytea", "bytea", "bigint"];
         Self::new(format, "lone_save", &parameters, "is_saved boolean", body)
     }
 
@@ -123,13 +129,13 @@ impl BatchStatement {
                 ON CONFLICT DO NOTHING
                 RETURNING key, {columns}
             )
-            SELECT version, state, base, patch, NOT is_bound OR is_fenced IS TRUE, bytes,
+            SELECT version, state, base, patch, alarm, NOT is_bound OR is_fenced IS TRUE, bytes,
                 {DURABLY}, {ORIGIN}
             FROM batch LEFT JOIN (TABLE updated UNION ALL TABLE inserted) AS claimed USING (key)
             ORDER BY number"
         );
         let columns = "row_version bytea, row_state bytea, row_base bytea, row_patch bytea,
-            is_refused boolean, size bigint";
+            row_alarm bigint, is_refused boolean, size bigint";
         Self::new(format, "claim", &["text", "bytea[]", "bytea[]", "bigint[]"], columns, body)
     }
 
@@ -179,8 +185,8 @@ impl BatchStatement {
 /// Returns the columns of a `PackedRow`.
 pub(super) const fn packed_columns(format: Format) -> &'static str {
     format.choose(
-        "version, state, NULL::bytea AS base, NULL::bytea AS patch",
-        "version, state, base, patch",
+        "version, state, NULL::bytea AS base, NULL::bytea AS patch, NULL::bigint AS alarm",
+        "version, state, base, patch, alarm",
     )
 }
 

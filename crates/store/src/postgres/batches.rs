@@ -90,11 +90,12 @@ impl Batches {
             return Ok(vec![RowOutcome::Done(Ok(SaveVerdict::Saved))]);
         }
 
-        let change = |Save { stamp, content }: &Save| content.clone().into_change(*stamp);
+        let change = |Save { stamp, content, .. }: &Save| content.clone().into_change(*stamp);
         let changes: Vec<_> = batch.iter().map(|it| change(&it.statement)).collect();
         let states: Vec<_> = changes.iter().map(|it| it.state.as_deref()).collect();
         let bases: Vec<_> = changes.iter().map(|it| it.base.map(stamp_bytes)).collect();
         let patches: Vec<_> = changes.iter().map(|it| it.patch.as_deref()).collect();
+        let alarms: Vec<_> = batch.iter().map(|it| it.statement.alarm_parameter()).collect();
         let parameters: [Parameter<'_>; _] = [
             (&job, Type::TEXT),
             (&keys(batch), Type::BYTEA_ARRAY),
@@ -102,6 +103,7 @@ impl Batches {
             (&states, Type::BYTEA_ARRAY),
             (&bases, Type::BYTEA_ARRAY),
             (&patches, Type::BYTEA_ARRAY),
+            (&alarms, Type::INT8_ARRAY),
         ];
         let rows = self.run(&self.save, timeout_of(batch), &parameters).await?;
         outcomes(&rows, |row| {
@@ -129,8 +131,8 @@ impl Batches {
         let rows = self.run(&self.claim, timeout_of(batch), &parameters).await?;
         outcomes(rows.iter().zip(&room), |(row, room)| {
             let version: Option<&[u8]> = row.try_get(0)?;
-            let is_refused: bool = row.try_get(4)?;
-            let size: Option<i64> = row.try_get(5)?;
+            let is_refused: bool = row.try_get(5)?;
+            let size: Option<i64> = row.try_get(6)?;
             Ok(match (version, size) {
                 (Some(_), _) => RowOutcome::Done(read_packed(row).map(Some)),
                 (None, _) if is_refused => RowOutcome::Done(Ok(None)),
@@ -151,7 +153,7 @@ impl Batches {
 
     /// Returns false if the key is not saved, for whatever reason.
     async fn try_save_alone(&self, job: &str, request: &RowRequest<Save>) -> Result<bool, Failure> {
-        let Save { stamp, content } = request.statement.clone();
+        let Save { stamp, content, .. } = request.statement.clone();
         let ColumnChange { state, base, patch } = content.into_change(stamp);
         let parameters: [Parameter<'_>; _] = [
             (&job, Type::TEXT),
@@ -160,6 +162,7 @@ impl Batches {
             (&state.as_deref(), Type::BYTEA),
             (&base.map(stamp_bytes), Type::BYTEA),
             (&patch.as_deref(), Type::BYTEA),
+            (&request.statement.alarm_parameter(), Type::INT8),
         ];
         let limit = timeout_of(std::slice::from_ref(request));
         Ok(!self.run(&self.save_one, limit, &parameters).await?.is_empty())
@@ -197,8 +200,10 @@ impl Batches {
 
 /// Reads a row that begins with the columns of `packed_columns`.
 pub(super) fn read_packed(row: &Row) -> Result<PackedRow, Error> {
-    let read =
-        || Ok(PackedRow::new(row.try_get(0)?, row.try_get(1)?, row.try_get(2)?, row.try_get(3)?));
+    let read = || {
+        let (version, state) = (row.try_get(0)?, row.try_get(1)?);
+        Ok(PackedRow::new(version, state, row.try_get(2)?, row.try_get(3)?, row.try_get(4)?))
+    };
     read().map_err(|failure: Failure| Error::from(failure))?
 }
 

@@ -23,6 +23,7 @@ use std::time::Duration;
 use mandoline_core::model::database_identity::DatabaseIdentity;
 use mandoline_core::owner::row_layout::{RowContent, SaveVerdict};
 use mandoline_core::owner::stamp::Stamp;
+use mandoline_core::owner::store::ALARM_PAGE_ROWS;
 use tokio_postgres::types::{FromSql, Type};
 
 use crate::backend::{
@@ -58,6 +59,15 @@ const TABLES: &str = "
         PRIMARY KEY (job, key)
     );
     CREATE INDEX ON mandoline_state (job) WHERE is_empty;";
+/// These two prepare them for format 2, and do not disturb a task of 0.1.1.
+const ALARM_COLUMN: &str = "ALTER TABLE mandoline_state ADD IF NOT EXISTS alarm bigint;";
+const ALARM_INDEX: &str = "IF NOT EXISTS mandoline_state_alarms
+    ON mandoline_state (job, alarm, key) WHERE alarm IS NOT NULL";
+/// An index stays invalid if its concurrent build has failed.
+const HAS_INVALID_INDEX: &str = "EXISTS (
+    SELECT FROM pg_index WHERE indexrelid = to_regclass('mandoline_state_alarms')
+    AND indrelid = 'mandoline_state'::regclass AND NOT indisvalid
+)";
 /// Turns them into format 2. A patch is compressed already.
 const UPGRADE: &str = r"
     LOCK mandoline_jobs IN EXCLUSIVE MODE;
@@ -210,6 +220,8 @@ impl Backend for Postgres {
                 PERFORM pg_advisory_xact_lock(hashtext('mandoline_store'));
                 {TABLES}
                 INSERT INTO mandoline_store VALUES (1, gen_random_uuid());
+                {ALARM_COLUMN}
+                CREATE INDEX {ALARM_INDEX};
                 {UPGRADE}
                 {}
             EXCEPTION WHEN duplicate_table THEN NULL;
@@ -221,15 +233,24 @@ impl Backend for Postgres {
         self.add_table("mandoline_deletions", DELETIONS_COLUMNS).await
     }
 
+    /// The index has to read all rows, so it is built without a lock that would stop the tasks.
     async fn upgrade(&self) -> Result<(), Error> {
-        let upgrade = format!(
-            "DO $$ BEGIN
-                PERFORM pg_advisory_xact_lock(hashtext('mandoline_store'));
-                PERFORM set_config('lock_timeout', '{UPGRADE_LOCK_TIMEOUT}', true), {DURABLY};
-                IF (SELECT format FROM mandoline_store) = 1 THEN {UPGRADE} END IF;
-            END $$"
-        );
-        self.row(&upgrade, &[]).await.map(drop)
+        let in_format_1 = |statements: &str| {
+            format!(
+                "DO $$ BEGIN
+                    PERFORM pg_advisory_xact_lock(hashtext('mandoline_store'));
+                    PERFORM set_config('lock_timeout', '{UPGRADE_LOCK_TIMEOUT}', true), {DURABLY};
+                    IF (SELECT format FROM mandoline_store) = 1 THEN {statements} END IF;
+                END $$"
+            )
+        };
+        let if_invalid = |command: &str| format!("IF {HAS_INVALID_INDEX} THEN {command}; END IF;");
+        let prepare = if_invalid("DROP INDEX mandoline_state_alarms") + ALARM_COLUMN;
+        self.row(&in_format_1(&prepare), &[]).await?;
+        let build_index = format!("CREATE INDEX CONCURRENTLY {ALARM_INDEX}");
+        self.pool.query(SLOW_TIMEOUT, &build_index, &[]).await?;
+        let switch = if_invalid("RAISE 'the index of alarms is not finished: try again'") + UPGRADE;
+        self.row(&in_format_1(&switch), &[]).await.map(drop)
     }
 
     async fn set_id(&self, id: &str) -> Result<bool, Error> {
@@ -310,6 +331,23 @@ impl Backend for Postgres {
 
     async fn check(&self, job: &str, batch: &[RowRequest<Check>]) -> BatchResult<Stamp> {
         self.batches(self.format.current()).check(job, batch).await
+    }
+
+    async fn alarms_after(
+        &self,
+        job: &str,
+        time: i64,
+        key: &[u8],
+    ) -> Result<Vec<(i64, Vec<u8>)>, Error> {
+        let query = format!(
+            "SELECT alarm, key FROM mandoline_state
+            WHERE job = $1 AND alarm IS NOT NULL AND (alarm, key) > ($2, $3)
+            ORDER BY alarm, key LIMIT {ALARM_PAGE_ROWS}"
+        );
+        let parameters: [Parameter<'_>; _] =
+            [(&job, Type::TEXT), (&time, Type::INT8), (&key, Type::BYTEA)];
+        let rows = self.rows(&query, &parameters).await?;
+        rows.iter().map(|row| Ok((column(row, 0)?, column(row, 1)?))).collect()
     }
 
     async fn poll(&self, job: &str) -> Result<Poll, Error> {
@@ -417,7 +455,7 @@ impl Backend for Postgres {
     async fn delete(&self, job: &str, key: &[u8], stamp: Stamp) -> Result<(), Error> {
         let format = self.format.current();
         let binding = binding_of(format, "$3");
-        let more_changes = format.choose("", ", base = NULL, patch = NULL");
+        let more_changes = format.choose("", ", base = NULL, patch = NULL, alarm = NULL");
         let query = format!(
             "WITH request AS (
                 SELECT FROM mandoline_deletions AS d JOIN mandoline_jobs USING (job)

@@ -9,6 +9,7 @@ use std::time::Duration;
 use mandoline_core::model::database_identity::DatabaseIdentity;
 use mandoline_core::owner::row_layout::SaveVerdict;
 use mandoline_core::owner::stamp::Stamp;
+use mandoline_core::owner::store::ALARM_PAGE_ROWS;
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, TransactionBehavior, params};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
@@ -44,14 +45,19 @@ const TABLES: &str = "
         used_at INTEGER NOT NULL DEFAULT (unixepoch()),
         base BLOB,
         patch BLOB,
+        alarm INTEGER,
         PRIMARY KEY (job, key)
     );";
+const ALARM_INDEX: &str = "
+    CREATE INDEX IF NOT EXISTS mandoline_state_alarms ON mandoline_state (job, alarm, key)
+    WHERE alarm IS NOT NULL;";
 const IDENTITY: &str = "
     INSERT INTO mandoline_store SELECT 2, lower(hex(randomblob(16)))
     WHERE NOT EXISTS (SELECT 1 FROM mandoline_store)";
 const UPGRADE: &str = "
     ALTER TABLE mandoline_state ADD COLUMN base BLOB;
     ALTER TABLE mandoline_state ADD COLUMN patch BLOB;
+    ALTER TABLE mandoline_state ADD COLUMN alarm INTEGER;
     UPDATE mandoline_jobs SET incarnation = unhex(hex(incarnation) || '02');
     UPDATE mandoline_store SET format = 2;";
 const REBIND: &str = "
@@ -178,13 +184,15 @@ impl Backend for Sqlite {
     async fn create_tables(&self) -> Result<(), Error> {
         // With a write-ahead log, a commit needs one sync, and readers do not block it.
         self.switch_to_wal().await?;
-        self.write(|db| db.execute_batch(TABLES).and_then(|()| db.execute(IDENTITY, []))).await?;
-        Ok(())
+        self.write(|db| db.execute_batch(&[TABLES, ALARM_INDEX, IDENTITY].concat())).await
     }
 
     async fn upgrade(&self) -> Result<(), Error> {
-        self.write(|db| if format_number(db)? == 1 { db.execute_batch(UPGRADE) } else { Ok(()) })
-            .await
+        self.write(|db| match format_number(db)? {
+            1 => db.execute_batch(&[UPGRADE, ALARM_INDEX].concat()),
+            _ => Ok(()),
+        })
+        .await
     }
 
     async fn set_id(&self, id: &str) -> Result<bool, Error> {
@@ -247,6 +255,21 @@ impl Backend for Sqlite {
 
     async fn check(&self, job: &str, batch: &[RowRequest<Check>]) -> BatchResult<Stamp> {
         self.run_batch(job, READ, batch, |rows, request| rows.check(request)).await
+    }
+
+    async fn alarms_after(
+        &self,
+        job: &str,
+        time: i64,
+        key: &[u8],
+    ) -> Result<Vec<(i64, Vec<u8>)>, Error> {
+        let query = "
+            SELECT alarm, key FROM mandoline_state
+            WHERE job = ?1 AND alarm IS NOT NULL AND (alarm, key) > (?2, ?3)
+            ORDER BY alarm, key LIMIT ?4";
+        let values = (job.to_owned(), time, key.to_vec(), ALARM_PAGE_ROWS as u32);
+        self.read(move |db| db.prepare(query)?.query_map(values, |row| row.try_into())?.collect())
+            .await
     }
 
     /// A file has no failover, and its tasks end with its host. So its epoch never changes.
@@ -354,7 +377,7 @@ impl Backend for Sqlite {
                     WHERE d.job = ?1 AND d.key = ?2 AND expires > unixepoch()
                     AND substr(incarnation, 1, 8) = substr(?3, 1, 8)
                 )",
-                format.choose("", ", base = NULL, patch = NULL")
+                format.choose("", ", base = NULL, patch = NULL, alarm = NULL")
             );
             if db.execute(&query, params![job, key, stamp.to_be_bytes()])? == 1 {
                 db.execute(WITHDRAW_DELETION, params![job, key])?;

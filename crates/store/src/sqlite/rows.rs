@@ -52,7 +52,7 @@ impl JobRows<'_> {
     ) -> rusqlite::Result<RowOutcome<SaveVerdict>> {
         let Self { db, format, job } = *self;
         let key = &request.key[..];
-        let Save { stamp, content } = request.statement.clone();
+        let Save { stamp, content, .. } = request.statement.clone();
         let base = format.choose("NULL", "base");
         let head = format!("SELECT stamp, {base} FROM mandoline_state WHERE job = ?1 AND key = ?2");
         let head: Option<(Vec<u8>, Option<Vec<u8>>)> =
@@ -67,10 +67,11 @@ impl JobRows<'_> {
 
         let ColumnChange { state, base, patch } = content.into_change(stamp);
         let (stamp, base) = (stamp.to_be_bytes(), base.map(Stamp::to_be_bytes));
-        let values = params![job, key, stamp, state.as_deref(), base, patch.as_deref()];
+        let alarm = request.statement.alarm_parameter();
+        let values = params![job, key, stamp, state.as_deref(), base, patch.as_deref(), alarm];
         let (columns, values) = match (format, base) {
             (Format::One, None) => ("", &values[..4]),
-            _ => (", base = ?5, patch = ?6", values),
+            _ => (", base = ?5, patch = ?6, alarm = nullif(coalesce(?7, alarm), -1)", values),
         };
         let save = format!(
             "UPDATE mandoline_state
@@ -89,11 +90,12 @@ impl JobRows<'_> {
 
     /// Returns the columns that [`read_packed`] reads.
     pub(super) const fn columns(&self) -> &'static str {
-        self.format.choose("version, state, NULL, NULL", "version, state, base, patch")
+        self.format.choose("version, state, NULL, NULL, NULL", "version, state, base, patch, alarm")
     }
 }
 
 pub(super) fn read_packed(row: &rusqlite::Row<'_>) -> rusqlite::Result<Result<PackedRow, Error>> {
-    let (version, state, base, patch): (Vec<u8>, _, Option<Vec<u8>>, _) = row.try_into()?;
-    Ok(PackedRow::new(&version, state, base.as_deref(), patch))
+    let (version, state, base, patch, alarm): (Vec<u8>, _, Option<Vec<u8>>, _, _) =
+        row.try_into()?;
+    Ok(PackedRow::new(&version, state, base.as_deref(), patch, alarm))
 }

@@ -101,18 +101,24 @@ impl Carrier {
     }
 
     /// Lets a slicelet's moves carry state.
-    pub(super) fn configure(&self, mut builder: Builder, runtime: Handle) -> Builder {
+    pub(super) fn configure(
+        &self,
+        mut builder: Builder,
+        runtime: Handle,
+        keys: Arc<LoadedKeys>,
+    ) -> Builder {
         let sender = Arc::clone(&self.sender);
         let receiver = Arc::clone(&self.member.receiver);
         receiver.run_on(&runtime);
         builder.abilities.state = self.state.clone();
-        builder.on_added(move |slices| receiver.note_added(slices)).on_carry(
-            self.peers.pull_key,
-            move |ranges| {
-                let outcome = runtime.block_on(Box::pin(sender.send(ranges)));
-                outcome.ok_or_else(|| io::Error::other("the sender has logged the cause"))
-            },
-        )
+        let note_added = move |slices: &[_]| {
+            receiver.note_added(slices);
+            keys.alarms.iter().for_each(|alarms| alarms.note_added(slices));
+        };
+        builder.on_added(note_added).on_carry(self.peers.pull_key, move |ranges| {
+            let outcome = runtime.block_on(Box::pin(sender.send(ranges)));
+            outcome.ok_or_else(|| io::Error::other("the sender has logged the cause"))
+        })
     }
 
     /// Cleans up after moves, probes for empty keys and takes snapshots, for ever.

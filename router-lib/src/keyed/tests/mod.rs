@@ -2,6 +2,8 @@
 
 mod kit;
 mod entries;
+mod changes;
+mod alarms;
 mod moves;
 mod layers;
 mod versions;
