@@ -138,8 +138,8 @@ impl<T: Value> Builder<T> {
     /// before, such as a call of another service, happens at least once.
     ///
     /// An alarm fails if its handler returns an error, panics, takes over 30 s, or leaves the time
-    /// as it was. The task logs that, and retries after 1 s, 2 s and so on up to a minute, for ever.
-    /// Up to 128 handlers run at once, on the runtime that has called [`Self::start`].
+    /// as it was. The task logs that, and retries after 1 s, 2 s and so on up to a minute, for
+    /// ever. Up to 128 handlers run at once, on the runtime that has called [`Self::start`].
     pub fn alarm<F, E>(
         mut self,
         time_of: fn(&T) -> Option<SystemTime>,
