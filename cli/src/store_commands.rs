@@ -1,4 +1,9 @@
-//! The commands `store bind`, `store remove`, `store upgrade`, `store show` and `store delete`.
+//! The command `store`. This file has the subcommands for a job's binding, and for one key.
+
+mod lines;
+mod shown_state;
+mod reading;
+mod rewriting;
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -7,7 +12,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use mandoline::key_engine::{Stamp, Store as _};
 use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
-use mandoline_config_values::text::{one_line, printable};
+use mandoline_config_values::text::one_line;
 use mandoline_core::model::database_identity::DatabaseIdentity;
 use mandoline_core::model::generation::Generation;
 use mandoline_core::model::key_hash::SliceKey;
@@ -19,6 +24,8 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::admin_commands::AdminArgs;
+use crate::store_commands::reading::ListArgs;
+use crate::store_commands::rewriting::ImportArgs;
 use crate::store_upgrade::upgrade;
 
 /// Manages the store: the database in which a job's tasks save their state
@@ -78,9 +85,18 @@ pub(crate) enum StoreCommand {
         #[command(flatten)]
         ask: AdminArgs,
     },
+    /// Lists the keys that have saved state, with their sizes and alarms
+    ///
+    /// The command reads the database in MANDOLINE_STORE directly, and is safe while the job runs.
+    /// A large state may be compressed, and then shows that size. With --json, each key is one
+    /// object on a line of its own.
+    ///
+    /// Example: mandoline store list carts --prefix user- --by size
+    List(ListArgs),
     /// Prints the saved state of a key; exits with 1 if it has none
     ///
-    /// The command reads the database in MANDOLINE_STORE directly, and calls no task.
+    /// The command reads the database in MANDOLINE_STORE directly, and calls no task. It prints a
+    /// value of the library's map as JSON.
     ///
     /// Example: mandoline store show carts user-17
     Show {
@@ -109,6 +125,39 @@ pub(crate) enum StoreCommand {
         #[command(flatten)]
         ask: AdminArgs,
     },
+    /// Prints all saved keys of a job as JSON Lines; exits with 1 if it leaves out a damaged row
+    ///
+    /// The command reads the database in MANDOLINE_STORE directly, and is safe while the job runs.
+    /// Each key is then whole, but two keys may be from different moments.
+    ///
+    /// Example: mandoline store export carts > carts.jsonl
+    Export {
+        /// The job's name
+        job: JobName,
+    },
+    /// Saves the keys of a file in a job's store
+    ///
+    /// The job has to exist, and to have no task. The command checks the whole file before it
+    /// writes to the database in MANDOLINE_STORE. From then on, no task can load a key until an
+    /// import has ended, so run it again if it fails.
+    ///
+    /// Example: mandoline store import carts carts.jsonl
+    Import(ImportArgs),
+    /// Deletes the saved state of all keys of a job
+    ///
+    /// The job has to exist, and to have no task, so run this before `job delete`. It needs the
+    /// environment variable MANDOLINE_STORE. No task can load a key until it has ended.
+    ///
+    /// Example: mandoline store drop carts --force
+    Drop {
+        /// The job's name
+        job: JobName,
+        /// Delete the state for good. Without this, the command only counts the keys
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        ask: AdminArgs,
+    },
 }
 
 /// Runs `store`.
@@ -124,6 +173,12 @@ pub(crate) async fn run(command: StoreCommand) -> Result<ExitCode, UserError> {
         }
         StoreCommand::Show { job, key, raw, ask } => show(&url()?, &job, &key, raw, &ask).await,
         StoreCommand::Delete { job, key, ask } => delete(&url()?, &job, &key, &ask).await,
+        StoreCommand::List(args) => reading::list(&url()?, &args).await,
+        StoreCommand::Export { job } => reading::export(&url()?, &job).await,
+        StoreCommand::Import(args) => rewriting::import(&url()?, &args).await,
+        StoreCommand::Drop { job, force, ask } => {
+            rewriting::drop_rows(&url()?, &job, force, &ask).await
+        }
     }
 }
 
@@ -250,12 +305,14 @@ async fn show(
         return Ok(ExitCode::SUCCESS);
     }
 
-    // Callers choose the state, so it must not move the cursor of a terminal.
-    let text = str::from_utf8(&state).ok();
-    let shown =
-        text.map_or_else(|| state.escape_ascii().to_string(), |it| printable(it).to_string());
-    let json = json!({ "job": job.as_str(), "key": key, "bytes": state.len(), "text": text });
-    ask.output.print(&json, format!("{}\n", shown.trim_end()));
+    let json = json!({
+        "job": job.as_str(),
+        "key": key,
+        "bytes": state.len(),
+        "text": str::from_utf8(&state).ok(),
+        "value": shown_state::as_json(&state),
+    });
+    ask.output.print(&json, format!("{}\n", shown_state::as_text(&state)));
     Ok(ExitCode::SUCCESS)
 }
 

@@ -7,6 +7,7 @@ mod statements;
 mod batches;
 mod packing;
 mod formats;
+mod bulk;
 mod maps;
 mod alarms;
 mod stored_values;

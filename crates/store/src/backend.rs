@@ -21,12 +21,11 @@ use mandoline_core::model::database_identity::DatabaseIdentity;
 use mandoline_core::owner::row_layout::SaveVerdict;
 use mandoline_core::owner::stamp::Stamp;
 
+use crate::bulk_statements::BulkStatements;
 use crate::error::Error;
 use crate::format::Format;
 use crate::row_statement::{BatchResult, Check, Claim, PackedRow, RowRequest, Save};
 
-/// The most keys that one statement lists: 10 MB if all of them are as long as they may be.
-pub(crate) const LISTED_KEYS_MAX: u32 = 10_000;
 /// The most rows that one statement deletes, so that it ends long before its timeout.
 pub(crate) const DELETE_ROWS_MAX: u32 = 10_000;
 /// A sample comes from this many rows, so its cost does not grow with the table.
@@ -40,6 +39,10 @@ pub const DELETION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The incarnation of a cluster, as the first eight bytes of each of its stamps.
 pub(crate) type Incarnation = [u8; 8];
 
+/// An incarnation comes from a clock, and never has this bit. With it, a binding fits no stamp, so
+/// no task can load a key while an operator changes the job's rows.
+pub(crate) const LOCKED: u64 = 1 << 63;
+
 /// The result of a poll.
 pub(crate) struct Poll {
     /// See `StoreNews::epoch`.
@@ -52,7 +55,7 @@ pub(crate) struct Poll {
 
 /// One kind of database. A method that returns has committed its statement durably.
 #[async_trait::async_trait]
-pub(crate) trait Backend: Send + Sync + 'static {
+pub(crate) trait Backend: BulkStatements + Send + Sync + 'static {
     /// Returns true if the database is a file of this host.
     fn is_local(&self) -> bool;
 
@@ -84,12 +87,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
     async fn binding(&self, job: &str) -> Result<Option<Vec<u8>>, Error>;
 
     /// Binds a job, if it is still bound as `before`. Returns whether it was.
-    async fn rebind(
-        &self,
-        job: &str,
-        before: Option<&[u8]>,
-        to: Incarnation,
-    ) -> Result<bool, Error>;
+    async fn rebind(&self, job: &str, before: Option<&[u8]>, to: &[u8]) -> Result<bool, Error>;
 
     /// Reserves a job for a `mandoline dev`. Returns false if another one holds the job, or if no
     /// `dev` has made its binding.
@@ -132,9 +130,6 @@ pub(crate) trait Backend: Send + Sync + 'static {
 
     /// Returns a key's row, if it has one.
     async fn read_row(&self, job: &str, key: &[u8]) -> Result<Option<PackedRow>, Error>;
-
-    /// Returns up to [`LISTED_KEYS_MAX`] keys in their order, beginning at `first`.
-    async fn keys_from(&self, job: &str, first: &[u8]) -> Result<Vec<Vec<u8>>, Error>;
 
     /// Returns some rows with state, chosen by chance among the first [`SAMPLE_AMONG`].
     async fn sample(&self, job: &str, count: u32) -> Result<Vec<PackedRow>, Error>;

@@ -13,7 +13,7 @@ use mandoline_core::owner::stamp::Stamp;
 use mandoline_core::owner::store::{ListedAlarm, Row, Store, StoreNews, URL_VARIABLE};
 use tokio::sync::Semaphore;
 
-use crate::backend::{Backend, DELETE_ROWS_MAX, Poll, SAMPLE_STATE_MAX_BYTES};
+use crate::backend::{Backend, DELETE_ROWS_MAX, LOCKED, Poll, SAMPLE_STATE_MAX_BYTES};
 use crate::batcher::Batcher;
 use crate::error::Error;
 use crate::format::{Format, KnownFormat};
@@ -23,7 +23,7 @@ use crate::row_statement::{Check, Claim, PackedRow, RowRequest, Save, read_time}
 /// A database that is set up as a store. Clones share its connections.
 #[derive(Clone)]
 pub struct Database {
-    backend: Arc<dyn Backend>,
+    pub(crate) backend: Arc<dyn Backend>,
     id: Arc<str>,
     rows: Arc<RowAccess>,
 }
@@ -164,12 +164,15 @@ impl Database {
                 }
                 // Another task of this cluster has bound the job and used a key meanwhile.
                 (true, _) if self.check_binding(job, incarnation).await.is_ok() => continue,
-                (true, TakeOver::No) => return Err(Error::OtherCluster(job.clone())),
+                (true, TakeOver::No) => return Err(foreign_binding(job, before.as_deref())),
                 (true, TakeOver::Yes) => BindOutcome::TakenOver,
                 (false, _) => BindOutcome::Bound,
             };
-            if self.backend.rebind(job.as_str(), before.as_deref(), own).await? {
-                return Ok(outcome);
+            // The new cluster takes over a lock too, because the rows may be half changed.
+            let has_lock = before.as_deref().is_some_and(is_locked);
+            let binding = if has_lock { (incarnation | LOCKED).to_be_bytes() } else { own };
+            if self.backend.rebind(job.as_str(), before.as_deref(), &binding).await? {
+                return if has_lock { Err(Error::RowsLocked(job.clone())) } else { Ok(outcome) };
             }
         }
     }
@@ -205,23 +208,6 @@ impl Database {
         };
         let Row { state, .. } = self.unpack(job, key, row).await?;
         Ok((!state.is_empty()).then(|| state.into()))
-    }
-
-    /// Returns a key with a row and this hash. It reads all keys of the job if there is none.
-    pub async fn key_with_hash(
-        &self,
-        job: &JobName,
-        hash: SliceKey,
-    ) -> Result<Option<String>, Error> {
-        let mut first = Vec::new();
-        loop {
-            let keys = self.backend.keys_from(job.as_str(), &first).await?;
-            if let Some(key) = keys.iter().find(|key| SliceKey::of(key) == hash) {
-                return Ok(String::from_utf8(key.clone()).ok());
-            }
-            let Some(last) = keys.last() else { return Ok(None) };
-            first = [last, &[0][..]].concat();
-        }
     }
 
     /// Returns the saved states of up to `count` keys, chosen by chance. It leaves out damaged
@@ -262,8 +248,17 @@ impl Database {
     pub async fn check_binding(&self, job: &JobName, incarnation: u64) -> Result<(), Error> {
         match self.backend.binding(job.as_str()).await? {
             Some(bound) if bound.starts_with(&incarnation.to_be_bytes()) => Ok(()),
-            Some(_) => Err(Error::OtherCluster(job.clone())),
+            Some(bound) => Err(foreign_binding(job, Some(&bound))),
             None => Err(Error::Unbound(job.clone())),
+        }
+    }
+
+    /// Fails unless some cluster can use the job's rows.
+    pub(crate) async fn check_is_whole(&self, job: &JobName) -> Result<(), Error> {
+        match self.backend.binding(job.as_str()).await? {
+            None => Err(Error::Unbound(job.clone())),
+            Some(bound) if is_locked(&bound) => Err(Error::RowsLocked(job.clone())),
+            Some(_) => Ok(()),
         }
     }
 
@@ -283,7 +278,7 @@ impl Database {
     }
 
     /// The format rises with an upgrade, and falls with a failover to a replica from before it.
-    async fn follow_format(&self) -> Result<(), Error> {
+    pub(crate) async fn follow_format(&self) -> Result<(), Error> {
         let (number, _) = self.backend.format_and_id().await?.ok_or(Error::NoTables)?;
         self.note_format(number).await
     }
@@ -342,7 +337,12 @@ impl Database {
         Ok(verdict == SaveVerdict::Saved)
     }
 
-    async fn unpack(&self, job: &JobName, key: &str, row: PackedRow) -> Result<Row, Error> {
+    pub(crate) async fn unpack(
+        &self,
+        job: &JobName,
+        key: &str,
+        row: PackedRow,
+    ) -> Result<Row, Error> {
         let damaged = || Error::DamagedRow(job.clone(), SliceKey::of(key.as_bytes()));
         self.rows.packer.unpack(row).await.ok_or_else(damaged)
     }
@@ -394,6 +394,8 @@ impl Store for Database {
         if !self.takes_alarms() {
             return as_text(Err(Error::NeedsUpgrade));
         }
+        // A task that starts during an import must not take half of the alarms for all.
+        as_text(self.check_is_whole(job).await)?;
         let time = after.time.as_millis().cast_signed();
         let rows = self.backend.alarms_after(job.as_str(), time, after.key.as_bytes()).await;
         let list = |(time, key): (i64, Vec<u8>)| ListedAlarm {
@@ -445,6 +447,16 @@ async fn connect(
         )),
     };
     backend.inspect(|backend| recorded.into_iter().for_each(|it| backend.expect_database(it)))
+}
+
+fn foreign_binding(job: &JobName, binding: Option<&[u8]>) -> Error {
+    let error =
+        if binding.is_some_and(is_locked) { Error::RowsLocked } else { Error::OtherCluster };
+    error(job.clone())
+}
+
+fn is_locked(binding: &[u8]) -> bool {
+    binding.first_chunk().is_some_and(|it| u64::from_be_bytes(*it) & LOCKED != 0)
 }
 
 fn request<S>(key: &str, state_bytes: usize, statement: S) -> RowRequest<S> {

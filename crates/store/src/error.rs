@@ -31,9 +31,16 @@ pub enum Error {
         "the store's tables have format {0}, which only newer versions of mandoline can use: update this binary"
     )]
     NewerFormat(i32),
-    /// The tables have format 1, which cannot hold what the task wants to save.
-    #[error("the store's tables have no place for alarms: run `mandoline store upgrade`")]
+    /// Alarms and imports need a newer format of the tables.
+    #[error(
+        "the store's tables still have the format of Mandoline 0.1.1: run `mandoline store upgrade`"
+    )]
     NeedsUpgrade,
+    /// The job's rows may be half imported or half dropped.
+    #[error(
+        "an import or a drop of the rows of job {0} has not ended: wait for it. If it has failed, stop the job's tasks and run it again"
+    )]
+    RowsLocked(JobName),
     /// The database is a copy of the job's, or its former primary.
     #[error(
         "the database {0}, so it may lack saves: check the URL. After a deliberate restore, move or upgrade, run `mandoline store bind JOB --take-over`"

@@ -24,6 +24,7 @@ mod error;
 mod format;
 mod row_statement;
 mod packing;
+mod bulk_statements;
 mod backend;
 mod batcher;
 #[cfg(feature = "postgres")]
@@ -31,10 +32,15 @@ mod postgres;
 #[cfg(feature = "sqlite")]
 mod sqlite;
 mod database;
+mod listing;
+mod locked_job;
 
 pub use mandoline_core::owner::store::URL_VARIABLE;
 
 pub use crate::backend::DELETION_TIMEOUT;
+pub use crate::bulk_statements::SavedKey;
 pub use crate::database::{BindOutcome, Database, TakeOver, from_env, url_from_env};
 pub use crate::error::Error;
 pub use crate::format::Format;
+pub use crate::listing::{KeyPages, ListedKey};
+pub use crate::locked_job::LockedJob;

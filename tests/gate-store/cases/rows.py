@@ -1,4 +1,4 @@
-"""Unusual keys and rows, and the commands for a row."""
+"""Unusual keys and rows, and the commands for rows."""
 
 import json
 import re
@@ -107,6 +107,43 @@ def show_and_delete(service: Service, history: History) -> None:
     history.check()
 
 
+def export_drop_and_import(service: Service, history: History) -> None:
+    def refusal(*arguments: str) -> str:
+        result = service.run("store", *arguments)
+        assert result.returncode == 2, result
+        return result.stderr
+
+    def listed(*options: str) -> list[str]:
+        lines = service.run("store", "list", JOB, "--json", *options).stdout.splitlines()
+        return [json.loads(line)["key"] for line in lines]
+
+    service.start_gate("a")
+    history.append("ann", "bob", "bob", "né😀")
+    assert listed() == ["ann", "bob", "né😀"] and listed("--prefix", "b") == ["bob"]
+    assert listed("--by", "size", "--limit", "1") == ["bob"] and listed("--by", "due") == []
+    exported = service.run("store", "export", JOB)
+    assert exported.returncode == 0 and "exported 3 keys" in exported.stderr, exported
+    assert JOB in refusal("export", "misspelt")
+    file = service.folder / "keys.jsonl"
+    file.write_text(exported.stdout[:-10], encoding="utf-8")
+    assert "has 1 task" in refusal("import", JOB, file.name) and "has 1 task" in refusal("drop", JOB, "--force")
+
+    service.stop_gate("a")
+    service.until("the job has no task", lambda: not service.tasks())
+    assert "3 keys for good" in refusal("drop", JOB)
+    service.mandoline("store", "drop", JOB, "--force")
+    assert "line 3" in refusal("import", JOB, file.name) and listed() == []
+    file.write_text(exported.stdout, encoding="utf-8")
+    assert service.mandoline("store", "import", JOB, file.name)["keys"] == 3
+    assert "--replace" in refusal("import", JOB, file.name)
+    service.mandoline("store", "import", JOB, file.name, "--replace")
+    assert service.run("store", "export", JOB).stdout == exported.stdout
+
+    service.start_gate("a")
+    history.until_appended("ann")
+    history.check_after_crash()
+
+
 def delete(service: Service, history: History, key: str) -> None:
     deleted = service.run("store", "delete", JOB, key)
     assert deleted.returncode == 0, deleted
@@ -114,4 +151,4 @@ def delete(service: Service, history: History, key: str) -> None:
     history.forget(key)
 
 
-CASES = [fatal_row, unreadable_row, show_and_delete, unusual_keys]
+CASES = [fatal_row, unreadable_row, show_and_delete, export_drop_and_import, unusual_keys]

@@ -15,6 +15,7 @@ mod pool;
 mod batch_sql;
 mod batches;
 mod grants;
+mod bulk;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,7 +28,7 @@ use mandoline_core::owner::store::ALARM_PAGE_ROWS;
 use tokio_postgres::types::{FromSql, Type};
 
 use crate::backend::{
-    Backend, DELETE_ROWS_MAX, DELETION_TIMEOUT, Incarnation, LISTED_KEYS_MAX, Poll, SAMPLE_AMONG,
+    Backend, DELETE_ROWS_MAX, DELETION_TIMEOUT, Incarnation, Poll, SAMPLE_AMONG,
     SAMPLE_STATE_MAX_BYTES,
 };
 use crate::error::Error;
@@ -271,14 +272,9 @@ impl Backend for Postgres {
         self.row(query, &[(&job, Type::TEXT)]).await?.map(|row| column(&row, 0)).transpose()
     }
 
-    async fn rebind(
-        &self,
-        job: &str,
-        before: Option<&[u8]>,
-        to: Incarnation,
-    ) -> Result<bool, Error> {
+    async fn rebind(&self, job: &str, before: Option<&[u8]>, to: &[u8]) -> Result<bool, Error> {
         let parameters: [Parameter<'_>; _] =
-            [(&job, Type::TEXT), (&before, Type::BYTEA), (&&to[..], Type::BYTEA)];
+            [(&job, Type::TEXT), (&before, Type::BYTEA), (&to, Type::BYTEA)];
         let query = format!(
             r"INSERT INTO mandoline_jobs AS j
             SELECT $1, CASE format WHEN 1 THEN $3 ELSE $3 || '\x02'::bytea END FROM mandoline_store
@@ -404,14 +400,6 @@ impl Backend for Postgres {
         let query = format!("SELECT {columns} FROM mandoline_state WHERE job = $1 AND key = $2");
         let row = self.row(&query, &[(&job, Type::TEXT), (&key, Type::BYTEA)]).await?;
         row.as_ref().map(read_packed).transpose()
-    }
-
-    async fn keys_from(&self, job: &str, first: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
-        let query =
-            "SELECT key FROM mandoline_state WHERE job = $1 AND key >= $2 ORDER BY key LIMIT $3";
-        let parameters: [Parameter<'_>; _] =
-            [(&job, Type::TEXT), (&first, Type::BYTEA), (&i64::from(LISTED_KEYS_MAX), Type::INT8)];
-        self.rows(query, &parameters).await?.iter().map(|row| column(row, 0)).collect()
     }
 
     async fn sample(&self, job: &str, count: u32) -> Result<Vec<PackedRow>, Error> {

@@ -2,6 +2,7 @@
 
 mod file;
 mod rows;
+mod bulk;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backend::{
-    Backend, DELETE_ROWS_MAX, DELETION_TIMEOUT, Incarnation, LISTED_KEYS_MAX, Poll, SAMPLE_AMONG,
+    Backend, DELETE_ROWS_MAX, DELETION_TIMEOUT, Incarnation, Poll, SAMPLE_AMONG,
     SAMPLE_STATE_MAX_BYTES,
 };
 use crate::error::Error;
@@ -213,13 +214,8 @@ impl Backend for Sqlite {
         self.read(move |db| db.query_row(query, [job], |row| row.get(0)).optional()).await
     }
 
-    async fn rebind(
-        &self,
-        job: &str,
-        before: Option<&[u8]>,
-        to: Incarnation,
-    ) -> Result<bool, Error> {
-        let values = (job.to_owned(), before.map(<[u8]>::to_vec), to);
+    async fn rebind(&self, job: &str, before: Option<&[u8]>, to: &[u8]) -> Result<bool, Error> {
+        let values = (job.to_owned(), before.map(<[u8]>::to_vec), to.to_vec());
         Ok(self.write(move |db| db.execute(REBIND, values)).await? == 1)
     }
 
@@ -315,13 +311,6 @@ impl Backend for Sqlite {
             rows.db.query_row(&query, (rows.job, key), read_packed).optional()
         });
         row.await?.transpose()
-    }
-
-    async fn keys_from(&self, job: &str, first: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
-        let query =
-            "SELECT key FROM mandoline_state WHERE job = ?1 AND key >= ?2 ORDER BY key LIMIT ?3";
-        let values = (job.to_owned(), first.to_vec(), LISTED_KEYS_MAX);
-        self.read(move |db| db.prepare(query)?.query_map(values, |row| row.get(0))?.collect()).await
     }
 
     async fn sample(&self, job: &str, count: u32) -> Result<Vec<PackedRow>, Error> {

@@ -95,7 +95,6 @@ impl JobRows<'_> {
 }
 
 pub(super) fn read_packed(row: &rusqlite::Row<'_>) -> rusqlite::Result<Result<PackedRow, Error>> {
-    let (version, state, base, patch, alarm): (Vec<u8>, _, Option<Vec<u8>>, _, _) =
-        row.try_into()?;
-    Ok(PackedRow::new(&version, state, base.as_deref(), patch, alarm))
+    let (version, base): (Vec<u8>, Option<Vec<u8>>) = (row.get(0)?, row.get(2)?);
+    Ok(PackedRow::new(&version, row.get(1)?, base.as_deref(), row.get(3)?, row.get(4)?))
 }
