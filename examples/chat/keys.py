@@ -4,9 +4,11 @@ Copy this file as it is. It works with any ASGI framework, such as FastAPI, Star
 needs a gate of Mandoline 0.1.1 or later.
 """
 
+import asyncio
 import json
 import logging
 import re
+import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, MutableMapping
 from dataclasses import dataclass, field
 from typing import Any, Generic, Protocol, TypeVar
@@ -60,6 +62,14 @@ class _Entry(Generic[T]):
     generation: int = 0
     # The last GET has seen the key busy, so the gate's copy may lack the work's result.
     was_busy: bool = False
+    # A call of `alarm` may outlast the gate's wait, and then a retry must not start another.
+    ringing: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+@dataclass
+class _AlarmRequest:
+    headers: Mapping[str, str]
+    scope: Message
 
 
 @dataclass(kw_only=True)
@@ -79,6 +89,13 @@ class Keys(Generic[T]):
     # Return something short that changes after each change of the value, such as a counter. A gate with a store asks
     # for the value after each output, and `pack` is skipped if the version is the same.
     version: Callable[[T], str | int] | None = None
+    # Returns when to call `alarm` for the value, as `time.time()` counts. The time must follow from what `pack`
+    # writes, because it is saved and moves with those bytes.
+    alarm_at: Callable[[T], float | None] | None = None
+    # Handles that time, also after a move or a crash. Change the value in one step, so that it names another time or
+    # none, or give the request to `set` or `remove`. After an `await`, check the time again, because another request
+    # may have changed it. An alarm that raises or keeps its time is retried.
+    alarm: Callable[[T, Request], Awaitable[None]] | None = None
     _entries: dict[str, _Entry[T]] = field(default_factory=dict, init=False)
 
     def get(self, request: Request) -> T | None:
@@ -101,7 +118,7 @@ class Keys(Generic[T]):
         """
 
         async def serve(scope: Message, receive: Receive, send: Send) -> None:
-            if scope["type"] != "http" or scope["path"] != "/_keys":
+            if scope["type"] != "http" or scope["path"] not in ("/_keys", "/_keys/alarm"):
                 if key := dict(scope.get("headers", ())).get(b"mandoline-gate-key"):
                     send = _with_mark(send, self._entry_of(scope, unquote(key)).mark or WRONG_MARK)
                 return await app(scope, receive, send)
@@ -129,19 +146,40 @@ class Keys(Generic[T]):
         key = parse_qs(scope["query_string"].decode()).get("key", [""])[0]
         if scope["method"] == "GET":
             return self._export(self._entries.get(key, _Entry()), headers.get(b"if-none-match"))
+        if scope["path"] == "/_keys/alarm":
+            return await self._ring(key)
         body = await _read_body(receive)
         if body is None:
             return 413, b"", {}
         if scope["method"] == "PUT":
             mark = headers.get(b"mandoline-mark")
             status = self._import(key, body, mark)
-            return status, b"", {b"mandoline-mark": mark} if mark and status == 204 else {}
+            return status, b"", self._headers(self._entries[key]) if status == 204 else {}
         call = json.loads(body)
         busy = [key for key in call["keys"] if not self._unload(key, call["reason"])]
         return (409, json.dumps({"busy": busy}).encode(), {}) if busy else (204, b"", {})
 
-    def _export(self, entry: _Entry[T], known_tag: bytes | None) -> Reply:
+    def _headers(self, entry: _Entry[T]) -> dict[bytes, bytes]:
         headers = {b"mandoline-mark": entry.mark} if entry.mark else {}
+        # A server with alarms has to send this header for each key.
+        if self.alarm_at:
+            seconds = None if entry.value is None else self.alarm_at(entry.value)
+            headers[b"mandoline-alarm"] = b"none" if seconds is None else b"%.3f" % (seconds * 1000)
+        return headers
+
+    async def _ring(self, key: str) -> Reply:
+        entry = self._entries.get(key, _Entry())
+        request = _AlarmRequest({"mandoline-gate-key": quote(key, safe="")}, {MARK_IN_SCOPE: entry.mark})
+        async with entry.ringing:
+            if self.alarm_at and self.alarm and entry.value is not None and self._entries.get(key) is entry:
+                # A request may have changed the time since the gate has asked for it.
+                seconds = self.alarm_at(entry.value)
+                if seconds is not None and seconds <= time.time():
+                    await self.alarm(entry.value, request)
+        return 204, b"", {b"mandoline-mark": entry.mark or WRONG_MARK}
+
+    def _export(self, entry: _Entry[T], known_tag: bytes | None) -> Reply:
+        headers = self._headers(entry)
         generation, value = entry.generation, entry.value
         is_busy = value is not None and self.is_busy(value)
         if is_busy and not entry.mark:

@@ -35,6 +35,8 @@ interface Entry<T> {
   generation: number;
   /** The last GET has seen the key busy, so the gate's copy may lack the work's result. */
   wasBusy?: boolean;
+  /** The running call of `alarm`. It may outlast the gate's wait, and then a retry must not start another. */
+  ringing?: Promise<void>;
 }
 
 /** How your objects begin, move and end. */
@@ -60,6 +62,17 @@ export interface Lifecycle<T> {
   isEmpty?(object: T): boolean;
   /** Return true while work goes on without a request. The key does not move until then. */
   isBusy?(object: T): boolean;
+  /**
+   * Returns when to call `alarm` for the object, in milliseconds since 1970. The time must follow from what `pack`
+   * writes, because it is saved and moves with those bytes.
+   */
+  alarmAt?(object: T): number | undefined;
+  /**
+   * Handles that time, also after a move or a crash. Change the object in one step, so that it names another time or
+   * none, or give `request` to `remove`. After an `await`, check the time again, because a request may have changed it.
+   * An alarm that throws or keeps its time is retried.
+   */
+  alarm?(object: T, request: Request): void | Promise<void>;
   /** Writes an object that leaves or is idle to your store. After an error the object stays. */
   store?(object: T, key: string): Promise<void>;
   /**
@@ -206,6 +219,7 @@ export class Keys<T extends object> {
     // Only the gate can send this header.
     if (request.headers["mandoline-hook"] !== "1") return [403];
     if (request.method === "GET") return this.#export(key, request.headers["if-none-match"]);
+    if (request.url?.startsWith("/_keys/alarm")) return this.#ring(key);
     const body = await readBody(request);
     if (!body) return [413];
     if (request.method === "PUT") return this.#import(key, body, request.headers["mandoline-mark"]?.toString());
@@ -218,11 +232,11 @@ export class Keys<T extends object> {
 
   async #export(key: string, knownTag?: string): Promise<Reply> {
     const entry = this.#entries.get(key);
-    if (!entry) return [204];
+    if (!entry) return [204, undefined, this.#alarmHeader()];
     if (entry.mark) return this.#snapshot(entry, knownTag);
     await entry.loading?.catch(() => {});
     if (this.#isBusy(entry)) return [409];
-    if (!entry.object || this.#lifecycle.isEmpty?.(entry.object)) return [204];
+    if (!entry.object || this.#isEmpty(entry.object)) return [204];
     return [200, this.#pack(entry.object)];
   }
 
@@ -232,16 +246,41 @@ export class Keys<T extends object> {
    */
   #snapshot(entry: Entry<T>, knownTag?: string): Reply {
     const { object } = entry;
-    const headers: OutgoingHttpHeaders = { "mandoline-mark": entry.mark };
+    const headers: OutgoingHttpHeaders = { "mandoline-mark": entry.mark, ...this.#alarmHeader(object) };
     // The gate may save a busy key, but does not move it or close its sockets.
     entry.wasBusy = this.#isBusy(entry);
     if (entry.wasBusy) headers["mandoline-busy"] = "1";
-    if (!object || this.#lifecycle.isEmpty?.(object)) return [204, undefined, headers];
+    if (!object || this.#isEmpty(object)) return [204, undefined, headers];
     if (this.#lifecycle.version) {
       headers.etag = `"${entry.generation}-${encodeURIComponent(this.#lifecycle.version(object))}"`;
       if (headers.etag === knownTag) return [304, undefined, headers];
     }
     return [200, this.#pack(object), headers];
+  }
+
+  /** A server with alarms has to send this header for each key. */
+  #alarmHeader(object?: T): OutgoingHttpHeaders {
+    if (!this.#lifecycle.alarmAt) return {};
+    return { "mandoline-alarm": String((object && this.#lifecycle.alarmAt(object)) ?? "none") };
+  }
+
+  async #ring(key: string): Promise<Reply> {
+    const request = { headers: { "mandoline-gate-key": encodeURIComponent(key) } };
+    const entry = this.#entries.has(key) ? this.#entryOf(request) : undefined;
+    const object = entry?.object;
+    // A request may have changed the time since the gate has asked for it.
+    if (entry && object && (this.#lifecycle.alarmAt?.(object) ?? Number.POSITIVE_INFINITY) <= Date.now()) {
+      entry.ringing ??= (async () => this.#lifecycle.alarm?.(object, request))().finally(() => {
+        entry.ringing = undefined;
+      });
+      await entry.ringing;
+    }
+    return [204, undefined, { "mandoline-mark": entry?.mark ?? WRONG_MARK }];
+  }
+
+  /** Only state can have an alarm, so an object with a time is not empty. */
+  #isEmpty(object: T): boolean {
+    return Boolean(this.#lifecycle.isEmpty?.(object)) && this.#lifecycle.alarmAt?.(object) === undefined;
   }
 
   #pack(object: T): Buffer {
@@ -262,8 +301,9 @@ export class Keys<T extends object> {
       return [422];
     }
     const object = this.#lifecycle.unpack(body.subarray(firstLine.length), format);
+    const headers = { ...accepted[2], ...this.#alarmHeader(object) };
     this.#replace(key, { mark, object, generation: 0 });
-    return accepted;
+    return [204, undefined, headers];
   }
 
   /** Returns false if the object is busy, and stays. */
@@ -305,7 +345,7 @@ export class Keys<T extends object> {
 }
 
 function isForHook({ url }: IncomingMessage): boolean {
-  return url?.split("?")[0] === "/_keys";
+  return ["/_keys", "/_keys/alarm"].includes(url?.split("?")[0] ?? "");
 }
 
 /** Returns nothing for a body above the limit. It reads on to the end, so that the response reaches the gate. */

@@ -285,3 +285,49 @@ test("an object of a known version is not packed", async (context) => {
   await keys.get(requestFor("a"));
   assert.equal(await getUnless('"0-1"'), '200 m1 "1-1" format 2\na');
 });
+
+test("each key names its alarm, which is called only while it is due", async (context) => {
+  const alarmAt = (note: Note) => (note.text === "rung" ? undefined : Number(note.text));
+  const alarm = (note: Note) => {
+    note.text = "rung";
+  };
+  const { hook, put } = await serve(context, { alarmAt, alarm });
+  const headers = { "mandoline-hook": "1" };
+  const timeOf = async (key: string) => (await fetch(`${hook}?key=${key}`, { headers })).headers.get("mandoline-alarm");
+  assert.equal(await timeOf("unknown"), "none");
+  for (const [time, after] of [
+    ["0", "none"],
+    ["253402300799000", "253402300799000"],
+  ]) {
+    await put("a", "m1", time);
+    assert.equal((await fetch(`${hook}/alarm?key=a`, { method: "POST" })).status, 403);
+    assert.equal(await timeOf("a"), time);
+    const rung = await fetch(`${hook}/alarm?key=a`, { method: "POST", headers });
+    assert.deepEqual([rung.status, rung.headers.get("mandoline-mark"), await timeOf("a")], [204, "m1", after]);
+  }
+});
+
+test("a retry waits for an alarm that is still running, which can remove its key", async (context) => {
+  const slow = slowLoad();
+  let calls = 0;
+  const { keys, server, hook, call, put } = await serve(context, {
+    isEmpty: () => true,
+    alarmAt: () => 0,
+    alarm: async (_, request) => {
+      calls++;
+      await slow.load("");
+      keys.remove(request);
+    },
+  });
+  await put("a", "m1", "text");
+  assert.match(await call("GET", "a"), /^200 m1/);
+  const ring = () => fetch(`${hook}/alarm?key=a`, { method: "POST", headers: { "mandoline-hook": "1" } });
+  const rings = [];
+  for (const _ of ["first", "retry"]) {
+    rings.push(ring());
+    await once(server, "request");
+  }
+  slow.finish();
+  await Promise.all(rings);
+  assert.deepEqual([calls, await call("GET", "a")], [1, "204 m1"]);
+});

@@ -5,7 +5,7 @@ import json
 import unittest
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 from urllib.parse import quote
 
 from keys import BODY_MAX_BYTES, Keys, Message, Receive, Send
@@ -41,7 +41,11 @@ def arrive(keys: Keys[str], key: str, kind: str) -> Request:
 def call(
     keys: Keys[str], method: str, key: str, body: bytes = b"", marker: bytes = b"1", mark: str = "", unless: str = ""
 ) -> str:
-    """Returns the status, headers and body of the response to a gate's call, whose body comes in two parts."""
+    """Returns the status, headers and body of the response to a gate's call, whose body comes in two parts.
+
+    A path may follow the method.
+    """
+    method, _, path = method.partition(" ")
     headers = {b"mandoline-hook": marker, b"mandoline-mark": mark.encode(), b"if-none-match": unless.encode()}
     parts: list[Message] = [
         {"type": "http.request", "body": body[:3], "more_body": True},
@@ -59,7 +63,7 @@ def call(
         sent.append(message)
 
     async def run() -> None:
-        scope: Message = {"type": "http", "method": method, "path": "/_keys"}
+        scope: Message = {"type": "http", "method": method, "path": path or "/_keys"}
         scope["headers"] = [(name, value) for name, value in headers.items() if value]
         scope["query_string"] = f"key={quote(key, safe='')}".encode()
         await keys.middleware(app)(scope, receive, send)
@@ -67,7 +71,8 @@ def call(
     asyncio.run(run())
     answered = dict(sent[0]["headers"])
     busy = b"(busy)" if answered.get(b"mandoline-busy") == b"1" else None
-    words = b"%d" % sent[0]["status"], answered.get(b"mandoline-mark"), answered.get(b"etag"), busy, sent[1]["body"]
+    shown = map(answered.get, [b"mandoline-mark", b"etag", b"mandoline-alarm"])
+    words = b"%d" % sent[0]["status"], *shown, busy, sent[1]["body"]
     return b" ".join(filter(None, words)).decode()
 
 
@@ -212,6 +217,16 @@ class KeysTest(unittest.TestCase):
         # The next value has the same version.
         keys.set(request_for("a"), "new")
         self.assertEqual(call(keys, "GET", "a", unless='"0-8"'), '200 m1 "1-8" format 2\nnew')
+
+    def test_each_key_names_its_alarm_which_is_called_only_while_it_is_due(self) -> None:
+        alarm = AsyncMock(side_effect=lambda _, request: keys.remove(request))
+        keys: Keys[str] = replace(NOTES, alarm_at=float, alarm=alarm)
+        self.assertEqual(call(keys, "GET", "unknown"), "204 none")
+        for seconds, header in [(b"253402300799", "253402300799000.000"), (b"1.5", "1500.000")]:
+            self.assertEqual(call(keys, "PUT", "a", b"format 2\n" + seconds, mark="m1"), f"204 m1 {header}")
+            self.assertEqual(call(keys, "POST /_keys/alarm", "a", marker=b""), "403")
+            self.assertEqual(call(keys, "POST /_keys/alarm", "a"), "204 m1")
+        self.assertEqual([alarm.await_count, call(keys, "GET", "a")], [1, "204 m1 none"])
 
 
 if __name__ == "__main__":

@@ -15,7 +15,8 @@ use mandoline::http::headers::{SPILL, remove_rare};
 use mandoline::http::key::KeyFrom;
 use mandoline::http::rejection::Rejection;
 use mandoline::key_engine::{
-    KeyUse, LoadError, NamedKey, PauseEnd, Permit, STORED_KEY_MAX_BYTES, ServerState, WorkingCopy,
+    AlarmWatch, KeyUse, LoadError, NamedKey, PauseEnd, Permit, STORED_KEY_MAX_BYTES, ServerState,
+    WorkingCopy,
 };
 use mandoline::{Generation, SliceKey, Slicelet};
 use mandoline_access::certificate::CertificateName;
@@ -84,6 +85,14 @@ impl Admission {
 
     pub(super) fn has_store(&self) -> bool {
         self.working_copy().is_some()
+    }
+
+    /// Returns what has to learn of each piece of a stream, and of its head, to find a new alarm.
+    pub(super) fn output_observer(&self) -> impl Fn() + use<> {
+        let watch = self.permit.key_use.as_ref().and_then(KeyUse::alarm_watch);
+        let observe = move || watch.iter().for_each(AlarmWatch::note_output);
+        observe();
+        observe
     }
 
     /// Returns what makes the request's output wait for the store, if the gate has one.
@@ -366,7 +375,7 @@ impl AdmissionRules {
                 LoadError::Unavailable => failure(GateError::NotLoaded),
             })?;
         }
-        if let Some(copy) = keys.copy_of(&key) {
+        if let Some(copy) = keys.copy_of(&permit) {
             return Ok((permit, copy));
         }
         if keys.engine.has_store() {
@@ -383,7 +392,8 @@ impl AdmissionRules {
         if !permit.guard.still_owned() {
             return Err(refusal_by(&slicelet, key.hash).into());
         }
-        Ok((permit, keys.copy_of(&key).ok_or(GateError::NotBegun)?))
+        let copy = keys.copy_of(&permit).ok_or(GateError::NotBegun)?;
+        Ok((permit, copy))
     }
 
     /// Returns the request's own key, or else the one that a proxy has drawn for it.

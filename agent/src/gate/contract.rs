@@ -39,6 +39,10 @@ pub(super) async fn check_marker(handlers: &Handlers, carries: bool) -> Result<(
             open.push(method.as_str());
         }
     }
+    let alarm = hook.alarm_request(&key.text);
+    if handlers.has_alarms() && hook.accepts_unmarked(alarm, Bytes::new()).await? {
+        open.push("alarms");
+    }
     if open.is_empty() {
         return Ok(());
     }
@@ -76,6 +80,7 @@ pub(super) async fn check_handlers(handlers: &Handlers) -> Result<(), Unfit> {
         let how = "returns state for a key that the server cannot have: respond with 204 for an unknown key";
         return Err(handlers.failure("GET", how).into());
     }
+    handlers.note_unknown_key(unknown.headers());
     handlers.read_export(unknown).map_err(|error| error.to_string())?;
 
     let begun = check_new_key(handlers, &key).await;

@@ -1,27 +1,33 @@
 //! The server as the key engine sees it. It has three handlers at the hook's path: POST evicts
 //! keys, and if the gate carries state, GET exports a key and PUT imports one. The last two also
-//! pass a mark: see `marks`.
+//! pass a mark: see `marks`. A server with alarms has a fourth handler, below that path.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderValue, Method, Response, StatusCode, Version, header, request};
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Version, header, request};
 use mandoline::http::headers::lists;
 use mandoline::key_engine::{
     Application, CALL_TIMEOUT, Export, ExportError, HashedState, ImportError, NamedKey, Ownership,
-    STATE_MAX_BYTES, StateDigest, UnloadReason,
+    STATE_MAX_BYTES, StateDigest, UnloadReason, WallTime,
 };
+use mandoline::slicelet::Guard;
 use mandoline_upstream::health_check::REDIRECT_ADVICE;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
+use tracing::warn;
 
+use crate::gate::alarm_header::{ALARM, read_alarm};
 use crate::gate::hook::{ACCESS_ADVICE, HOOK_TIMEOUT, Hook};
 use crate::gate::key_headers::{MARK, set_key, set_ownership};
 use crate::gate::marks::{Mark, Marks, Presence};
 use crate::gate::state::GateState;
 use crate::gate::state_body::{StateBody, StateReader};
+
+/// The longest wait for the handler of an alarm. The engine gives a whole ring twice as long.
+const ALARM_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The client of the handlers.
 pub(super) struct Handlers {
@@ -34,6 +40,7 @@ pub(super) struct Handlers {
     has_missed_import: AtomicBool,
     /// Whether the server has left the mark out of a 304, as Django's middleware does.
     has_bare_304: AtomicBool,
+    has_alarms: AtomicBool,
 }
 
 /// Why a PUT has failed.
@@ -55,6 +62,13 @@ impl Application for Handlers {
         }
         if self.marks.is_busy(&key.text, response.headers()) {
             return Ok(Export::Busy);
+        }
+        // Without a store, only a move can notice alarms that never ring. The state matters more.
+        if !self.has_alarms()
+            && let Err(why) = read_alarm(response.headers(), false)
+            && self.state.unproven_log.is_due(Instant::now())
+        {
+            warn!("Alarms of this server do not ring, because its hook's GET {why}");
         }
         self.read_export(response)
     }
@@ -83,13 +97,20 @@ impl Application for Handlers {
         }
 
         let headers = response.headers().clone();
-        let state = HashedState::try_from(self.read_export(response)?)?;
+        let state = match self.read_export(response)? {
+            Export::State(bytes) => HashedState::new(bytes, self.read_alarm(&headers)?),
+            without_state => without_state.try_into()?,
+        };
         self.marks.note_state(&key.text, &headers, state.digest);
         Ok(Some(state))
     }
 
     fn has_hidden_changes(&self) -> bool {
         true
+    }
+
+    fn imported_alarm(&self, key: &NamedKey) -> Option<WallTime> {
+        self.marks.imported_alarm(&key.text)
     }
 
     async fn import(
@@ -135,12 +156,66 @@ impl Handlers {
             marks: Marks::default(),
             has_missed_import: AtomicBool::new(false),
             has_bare_304: AtomicBool::new(false),
+            has_alarms: AtomicBool::new(false),
         }
     }
 
     /// Returns true if the server may have ended, because a PUT has had no response.
     pub(super) fn has_missed_import(&self) -> bool {
         self.has_missed_import.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn has_alarms(&self) -> bool {
+        self.has_alarms.load(Ordering::Relaxed)
+    }
+
+    /// Records whether the server has alarms, by its response for a key that it cannot have.
+    pub(super) fn note_unknown_key(&self, response: &HeaderMap) {
+        self.has_alarms.fetch_or(response.contains_key(ALARM), Ordering::Relaxed);
+    }
+
+    /// Asks the server for the time of a key's alarm.
+    pub(super) async fn alarm_of(&self, key: &NamedKey) -> Result<Option<WallTime>, ExportError> {
+        // A request may be giving the server its first copy of the key meanwhile.
+        let before = self.marks.of(&key.text).filter(|(_, it)| *it == Presence::Certain);
+        let response = self.get(&key.text, None).await?;
+        if self.lacks_mark(&key.text, &response) {
+            let is_lost = before.is_some() && before == self.marks.of(&key.text);
+            return if is_lost { Err(forgotten()) } else { Ok(None) };
+        }
+        match response.status() {
+            StatusCode::OK => self.read_alarm(response.headers()),
+            StatusCode::NO_CONTENT => Ok(None),
+            status => Err(ExportError::Failed(self.refusal("GET", status, ""))),
+        }
+    }
+
+    /// Calls the handler of a key's alarm. Fails only if there is no response.
+    pub(super) async fn post_alarm(
+        &self,
+        key: &NamedKey,
+        guard: &Guard,
+    ) -> Result<Response<StateBody>, ExportError> {
+        let mut head = self.hook.alarm_request(utf8_percent_encode(&key.text, NON_ALPHANUMERIC));
+        if let Some(headers) = head.headers_mut() {
+            set_ownership(headers, guard.since(), guard.fencing_token());
+            set_key(headers, key.text.as_bytes());
+        }
+        self.send(POST_ALARM, head, Bytes::new(), ALARM_TIMEOUT).await.map_err(ExportError::Failed)
+    }
+
+    /// Checks that this handler has succeeded, on the right copy of its key.
+    pub(super) fn check_alarm_response(
+        &self,
+        key: &NamedKey,
+        response: &Response<StateBody>,
+    ) -> Result<(), ExportError> {
+        let why = match response.status() {
+            status if !status.is_success() => self.refusal(POST_ALARM, status, ""),
+            _ if self.lacks_mark(&key.text, response) => self.failure(POST_ALARM, UNMARKED),
+            _ => return Ok(()),
+        };
+        Err(ExportError::Failed(why))
     }
 
     /// Gives the server a new copy of a key, and returns its mark.
@@ -161,6 +236,7 @@ impl Handlers {
         }
 
         let size = format!(" for {} bytes", state.len());
+        let may_have_alarm = self.has_alarms() && !state.is_empty();
         let response = self.send("PUT", head, state, HOOK_TIMEOUT).await;
         self.has_missed_import.fetch_or(response.is_err(), Ordering::Relaxed);
         let response = response.map_err(|why| PutError::Failed(ImportError::Unanswered(why)))?;
@@ -170,6 +246,14 @@ impl Handlers {
         }
         mark.check(response.headers()).map_err(|_| PutError::Unmarked)?;
         self.marks.confirm(&key.text);
+        if may_have_alarm {
+            // The header is optional here. If the GET fails too, an early ring asks again.
+            let time = match read_alarm(response.headers(), true) {
+                Ok(time) => time,
+                Err(_) => self.alarm_of(key).await.unwrap_or(Some(WallTime::ZERO)),
+            };
+            self.marks.note_imported_alarm(&key.text, time);
+        }
         Ok(mark)
     }
 
@@ -198,7 +282,13 @@ impl Handlers {
     /// Describes a call that has failed, and counts it.
     pub(super) fn failure(&self, method: &str, how: &str) -> String {
         self.count_failure();
-        format!("{method} {}?key=KEY {how}", self.hook.path)
+        match method {
+            POST_ALARM => format!(
+                "POST {}/alarm?key=KEY {how}",
+                self.hook.path.as_str().trim_end_matches('/')
+            ),
+            _ => format!("{method} {}?key=KEY {how}", self.hook.path),
+        }
     }
 
     /// Reads the response to a GET. A server that fails after the head of a 200 must not seem to
@@ -227,6 +317,11 @@ impl Handlers {
             (StatusCode::NO_CONTENT, _) => Ok(Export::Empty),
             (status, _) => Err(ExportError::Failed(self.refusal("GET", status, ""))),
         }
+    }
+
+    fn read_alarm(&self, response: &HeaderMap) -> Result<Option<WallTime>, ExportError> {
+        let time = read_alarm(response, self.has_alarms());
+        time.map_err(|how| ExportError::InvalidState(self.failure("GET", how)))
     }
 
     /// Returns true if a response describes another copy than the one that the last PUT has begun.
@@ -298,5 +393,7 @@ fn forgotten() -> ExportError {
     ExportError::Forgotten(FORGOTTEN.to_owned())
 }
 
+/// Stands for that call where the others have their method.
+const POST_ALARM: &str = "alarm";
 const FORGOTTEN: &str = "the server has not returned its mandoline-mark. It has replaced its worker process, or has evicted the key by itself";
 pub(super) const UNMARKED: &str = "does not return its header mandoline-mark";

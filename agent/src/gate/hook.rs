@@ -1,6 +1,7 @@
 //! The server's hook: one POST that names the keys to forget.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -64,9 +65,9 @@ pub(super) struct Hook {
     /// Whether the requests of callers go to the same port.
     shares_port: bool,
     is_http2: bool,
-    /// The client for POSTs. They are rare, and a kept connection may be closing at that moment.
+    /// The client for evictions. They are rare, and a kept connection may be closing just then.
     client: Client<HttpConnector, Full<Bytes>>,
-    /// The client for GETs and PUTs. With a connection for each key, ports would run out.
+    /// The client for the other calls. With a connection for each key, ports would run out.
     pooled_client: Client<HttpConnector, Full<Bytes>>,
     /// When the last call ended, if it failed.
     failed_at: Mutex<Option<Instant>>,
@@ -118,14 +119,24 @@ impl Hook {
         method: &Method,
         key: &str,
     ) -> Result<bool, String> {
-        let (mut head, body) = match *method {
+        let (head, body) = match *method {
             Method::POST => self.eviction(UnloadReason::Lost, &[]),
             _ => {
                 let head = self.request(method.clone(), &format!("?key={key}"));
                 (head.header(MARK, "0").header(header::CONTENT_LENGTH, 0), Bytes::new())
             }
         };
+        self.accepts_unmarked(head, body).await
+    }
+
+    /// Returns true if the hook carries out this call without its marker.
+    pub(super) async fn accepts_unmarked(
+        &self,
+        mut head: request::Builder,
+        body: Bytes,
+    ) -> Result<bool, String> {
         head.headers_mut().and_then(|headers| headers.remove(HOOK_MARKER));
+        let method = head.method_ref().cloned().unwrap_or_default();
         match timeout(HOOK_TIMEOUT, self.exchange(head, body)).await {
             Ok(Ok(response)) => Ok(response.status().is_success()),
             // Closing the connection is a refusal, too.
@@ -196,6 +207,13 @@ impl Hook {
         (head, body.into())
     }
 
+    /// Begins the call for the alarm of a key, which is percent-encoded.
+    pub(super) fn alarm_request(&self, key: impl Display) -> request::Builder {
+        let slash = if self.path.as_str().ends_with('/') { "" } else { "/" };
+        self.request(Method::POST, &format!("{slash}alarm?key={key}"))
+            .header(header::CONTENT_LENGTH, 0)
+    }
+
     /// Begins a request for the hook's path. A `query` starts with its question mark.
     pub(super) fn request(&self, method: Method, query: &str) -> request::Builder {
         let Self { address, path, host, .. } = self;
@@ -216,8 +234,8 @@ impl Hook {
         body: Bytes,
     ) -> Result<Response<Incoming>, String> {
         let request = head.body(body.into()).map_err(|error| chain(&error))?;
-        let is_post = request.method() == Method::POST;
-        let client = if is_post { &self.client } else { &self.pooled_client };
+        let is_eviction = request.uri().query().is_none();
+        let client = if is_eviction { &self.client } else { &self.pooled_client };
         client.request(request).await.map_err(|error| chain(&error))
     }
 

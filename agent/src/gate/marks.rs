@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use http::header::{ETAG, HeaderMap, HeaderName, HeaderValue};
 use http::{Response, StatusCode};
-use mandoline::key_engine::StateDigest;
+use mandoline::key_engine::{StateDigest, WallTime};
 use mandoline_distributor::dial::random_seed;
 use mandoline_plumbing::lock::lock;
 
@@ -90,13 +90,21 @@ struct MarkedKey {
     etag: Option<(HeaderValue, StateDigest)>,
     /// Whether the key was busy in the last export for a save.
     was_busy: bool,
+    /// The alarm of the state in the PUT, or an earlier time.
+    imported_alarm: Option<WallTime>,
 }
 
 impl Marks {
     /// Draws the mark for a PUT. Earlier marks and tags of the key are outdated.
     pub(super) fn renew(&self, key: &Arc<str>) -> Mark {
         let mark = Mark(random_seed());
-        let marked = MarkedKey { mark, presence: Presence::InDoubt, etag: None, was_busy: false };
+        let marked = MarkedKey {
+            mark,
+            presence: Presence::InDoubt,
+            etag: None,
+            was_busy: false,
+            imported_alarm: None,
+        };
         self.lock().insert(Arc::clone(key), marked);
         mark
     }
@@ -146,6 +154,16 @@ impl Marks {
     /// Returns true if a key must not move: it is busy, or the save may lack the end of its work.
     pub(super) fn is_busy(&self, key: &str, response: &HeaderMap) -> bool {
         response.contains_key(BUSY) || self.lock().get(key).is_some_and(|it| it.was_busy)
+    }
+
+    pub(super) fn note_imported_alarm(&self, key: &str, time: Option<WallTime>) {
+        if let Some(marked) = self.lock().get_mut(key) {
+            marked.imported_alarm = time;
+        }
+    }
+
+    pub(super) fn imported_alarm(&self, key: &str) -> Option<WallTime> {
+        self.lock().get(key)?.imported_alarm
     }
 
     pub(super) fn remove(&self, key: &str) {

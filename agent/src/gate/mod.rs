@@ -18,9 +18,11 @@ mod silence;
 mod workers;
 mod marks;
 mod state_body;
+mod alarm_header;
 mod handlers;
 pub(crate) mod contract;
 mod server_keys;
+mod ringing;
 mod head;
 mod live_keys;
 mod held_output;
@@ -43,7 +45,8 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use mandoline::key_engine::{
-    CarryConfig, EngineConfig, KeyEngine, KeyLimit, ServerState, TaskStatus, UnloadReason,
+    CarryConfig, EngineConfig, KeyEngine, KeyLimit, ServerState, Store as _, TaskStatus,
+    UnloadReason, WallClock,
 };
 use mandoline::slicelet::{Builder, Health, SessionProblem, StartError, State};
 use mandoline::{Slice, Slicelet};
@@ -142,9 +145,11 @@ impl Gate {
     /// Watches the server and calls its hook, until the server has ended.
     pub(crate) async fn run(&self, tree: ProcessTree, server_ended: &CancellationToken) {
         let keys = async {
-            let engine = &self.backend.rules.keys.wait().await.engine;
+            let keys = self.backend.rules.keys.wait().await;
+            let engine = &keys.engine;
+            let alarms = Box::pin(engine.run_alarms(|key| keys.ring(key)));
             let watch = || watch_replacements(tree, self.server(), self.state(), engine);
-            tokio::join!(engine.run(), OptionFuture::from(engine.carries().then(watch)))
+            tokio::join!(engine.run(), alarms, OptionFuture::from(engine.carries().then(watch)))
         };
         let silence = self.silence.run(self.state(), self.hook());
         let workers = watch_workers(tree, self.server(), self.state());
@@ -174,6 +179,21 @@ impl Gate {
         check_marker(handlers, policy.carries()).await?;
         self.setup.settle(policy, assigners).await.map_err(Unfit::Refused)?;
         self.make_engine();
+        if handlers.has_alarms() {
+            self.enable_alarms().map_err(Unfit::Refused)?;
+        }
+        Ok(())
+    }
+
+    fn enable_alarms(&self) -> Result<(), UserError> {
+        let store = self.setup.settled().and_then(|settled| settled.store.as_ref());
+        if store.is_some_and(|store| !store.takes_alarms()) {
+            return Err(UserError::new(
+                "the server has alarms, and the store has no place for them",
+            )
+            .try_this("run `mandoline store upgrade`"));
+        }
+        self.engine().inspect(|engine| engine.enable_alarms(WallClock::default()));
         Ok(())
     }
 

@@ -63,6 +63,8 @@ pub(super) async fn pass_on_body(
         let (writer, reader) = ResponseBody::new(&head.headers, kind);
         let frames = stream::iter(first).chain(BodyStream::new(body)).map_err(io::Error::other);
         let frames = frames.map_ok(remove_mark_from_trailers);
+        let observe = admission.output_observer();
+        let frames = frames.inspect(move |_| observe());
         let mut body = HeldOutput::new(frames, admission.hold(writer.output_kind()));
         if let Err(error) = hold_head(&mut body, &admission).await {
             if !body.is_complete() {

@@ -4,7 +4,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mandoline::key_engine::{Application as _, KeyEngine, KeyUse, NamedKey, Ownership, Permit};
+use mandoline::key_engine::{
+    AlarmWatch, Application as _, KeyEngine, KeyUse, NamedKey, Ownership, Permit,
+};
 use tokio::sync::Mutex;
 
 use crate::gate::handlers::Handlers;
@@ -27,6 +29,8 @@ pub(super) struct ServerKeys {
 pub(super) struct MarkedCopy {
     pub(super) mark: Mark,
     handlers: Arc<Handlers>,
+    /// The request may have changed the copy's alarm by its end.
+    _alarm_watch: Option<AlarmWatch>,
 }
 
 impl ServerKeys {
@@ -36,9 +40,11 @@ impl ServerKeys {
     }
 
     /// Returns the copy of a key, if the server is known to have it.
-    pub(super) fn copy_of(&self, key: &NamedKey) -> Option<MarkedCopy> {
-        let (mark, presence) = self.handlers.marks.of(&key.text)?;
-        let copy = || MarkedCopy { mark, handlers: Arc::clone(&self.handlers) };
+    pub(super) fn copy_of(&self, permit: &Permit) -> Option<MarkedCopy> {
+        let user = permit.key_use.as_ref()?;
+        let (mark, presence) = self.handlers.marks.of(&user.key().text)?;
+        let handlers = Arc::clone(&self.handlers);
+        let copy = || MarkedCopy { mark, handlers, _alarm_watch: user.alarm_watch() };
         (presence == Presence::Certain).then(copy)
     }
 

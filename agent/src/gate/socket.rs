@@ -19,7 +19,7 @@ use mandoline_upstream::tunnel::flow::{TunnelEnd, TunnelFlow, TunnelTraffic};
 use tokio::io::{AsyncRead, AsyncReadExt as _, ReadBuf, ReadHalf, WriteHalf, join, split};
 use tokio::time::Instant;
 use tokio_util::either::Either;
-use tokio_util::io::{ReaderStream, StreamReader};
+use tokio_util::io::{InspectReader, ReaderStream, StreamReader};
 use tracing::debug;
 
 use crate::gate::admission::Admission;
@@ -31,9 +31,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 const NOTE_ACTIVITY_EVERY: Duration = Duration::from_secs(10);
 
 type Connection = TokioIo<Upgraded>;
+type OutputObserver = Box<dyn FnMut(&[u8]) + Send + Sync>;
 /// The bytes of the server. With a store they come only once they are saved.
 type ServerOutput = Either<
-    ReadHalf<Connection>,
+    InspectReader<ReadHalf<Connection>, OutputObserver>,
     StreamReader<HeldOutput<ReaderStream<ReadHalf<Connection>>>, Bytes>,
 >;
 
@@ -50,7 +51,11 @@ pub(super) async fn carry_socket(caller: OnUpgrade, server: OnUpgrade, admission
     };
     let (from_server, to_server) = split(TokioIo::new(server));
     let from_server = match admission.hold(OutputKind::Connection) {
-        None => Either::Left(from_server),
+        None => {
+            let observe = admission.output_observer();
+            let observe: OutputObserver = Box::new(move |_| observe());
+            Either::Left(InspectReader::new(from_server, observe))
+        }
         hold => {
             Either::Right(StreamReader::new(HeldOutput::new(ReaderStream::new(from_server), hold)))
         }

@@ -257,22 +257,13 @@ pub(super) fn late_key_alarms(
     reports: &BTreeMap<SessionId, AlarmReport>,
 ) -> Vec<Finding> {
     let finding = |(session, report): (&SessionId, &AlarmReport)| {
-        let AlarmReport { failing, overdue, failing_keys } = report;
         let task = &job.assignment.tasks.get(session)?.info.name;
-        let advice = match (failing, overdue) {
-            (0, 0) => return None,
-            (0, _) => "the task is catching up. If that lasts, look for a slow handler or store",
-            _ => "fix the cause in the task's log. No alarm is dropped, and each is retried",
-        };
-        let example =
-            failing_keys.first().map(|key| format!(", such as @{key}")).unwrap_or_default();
+        let (what, advice) = report.describe(task)?;
         Some(Finding {
             kind: AlarmKind::KeyAlarmsLate,
             about: AlarmSubject::Job(job.spec.name.clone()),
             detail: task.to_string(),
-            what: format!(
-                "{task} has keys with late alarms ({failing} failing, {overdue} overdue){example}"
-            ),
+            what,
             advice: advice.to_owned(),
         })
     };

@@ -225,6 +225,22 @@ pub struct WorkReport {
     pub alarms: Option<AlarmReport>,
 }
 
+impl AlarmReport {
+    /// Returns what is wrong at a task, and what to do, unless no alarm is late.
+    pub fn describe(&self, task: &TaskName) -> Option<(String, &'static str)> {
+        let Self { failing, overdue, failing_keys } = self;
+        let advice = match (failing, overdue) {
+            (0, 0) => return None,
+            (0, _) => "the task is catching up. If that lasts, look for a slow handler or store",
+            _ => "fix the cause in the task's log. No alarm is dropped, and each is retried",
+        };
+        let example = failing_keys.first().map(|key| format!(", such as @{key}"));
+        let example = example.unwrap_or_default();
+        let counts = format!("{failing} failing{example}; {overdue} overdue");
+        Some((format!("{task} has keys with late alarms: {counts}"), advice))
+    }
+}
+
 impl MovedKeys {
     /// Returns the keys that have left since an earlier count.
     #[must_use]

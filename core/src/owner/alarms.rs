@@ -71,6 +71,8 @@ struct Ring {
     /// The newest time that is known. It may change during the ring.
     time: Option<WallTime>,
     has_changed: bool,
+    /// The earliest hint since the ring began, which may be about a change that it has not seen.
+    hint: Option<WallTime>,
     failures: u32,
 }
 
@@ -93,8 +95,9 @@ impl AlarmSchedule {
 
     /// Makes sure that a key rings at this time or earlier.
     pub fn hint(&mut self, key: &NamedKey, time: WallTime) {
-        let is_covered = self.waiting.get(key).is_some_and(|alarm| alarm.time <= time);
-        if !is_covered && !self.ringing.contains_key(key) {
+        if let Some(ring) = self.ringing.get_mut(key) {
+            ring.hint = Some(ring.hint.map_or(time, |hint| hint.min(time)));
+        } else if self.waiting.get(key).is_none_or(|alarm| alarm.time > time) {
             self.set(key, Some(time));
         }
     }
@@ -121,15 +124,21 @@ impl AlarmSchedule {
     pub fn begin_ring(&mut self, now: WallTime) -> Option<NamedKey> {
         let key = self.next_rings().find(|(at, _)| *at <= now)?.1.clone();
         let Alarm { time, failures, .. } = self.remove(&key)?;
-        self.ringing.insert(key.clone(), Ring { time: Some(time), has_changed: false, failures });
+        self.ringing.insert(
+            key.clone(),
+            Ring { time: Some(time), has_changed: false, hint: None, failures },
+        );
         Some(key)
     }
 
     /// Ends a ring, and schedules the key's next one.
     pub fn end_ring(&mut self, now: WallTime, key: &NamedKey, end: RingEnd) {
-        let Some(Ring { time, has_changed, failures }) = self.ringing.remove(key) else { return };
+        let Some(Ring { time, has_changed, hint, failures }) = self.ringing.remove(key) else {
+            return;
+        };
         // A request may have changed the alarm after the ring has read it.
-        let earliest = |seen: Option<_>| seen.into_iter().chain(time.filter(|_| has_changed)).min();
+        let newer = [time.filter(|_| has_changed), hint];
+        let earliest = |seen| newer.into_iter().chain([seen]).flatten().min();
         let (time, pause, failures) = match end {
             RingEnd::NotDue(seen) => return self.add_first_ring(key, earliest(seen)),
             RingEnd::Handled(seen) => match earliest(seen) {
@@ -138,11 +147,11 @@ impl AlarmSchedule {
             },
             RingEnd::Failed => {
                 let backoff = FIRST_BACKOFF.saturating_mul(2_u32.saturating_pow(failures));
-                (time, backoff.min(BACKOFF_MAX), failures.saturating_add(1))
+                (earliest(time), backoff.min(BACKOFF_MAX), failures.saturating_add(1))
             }
             // If the key returns, the rows are read again. Without a store it stays in memory.
             RingEnd::NotOwned if self.window.is_some() => return,
-            RingEnd::NotOwned | RingEnd::Postponed => (time, SHORT_PAUSE, failures),
+            RingEnd::NotOwned | RingEnd::Postponed => (earliest(time), SHORT_PAUSE, failures),
         };
         if let Some(time) = time {
             let at = time.max(now + pause);

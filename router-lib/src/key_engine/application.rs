@@ -8,8 +8,6 @@ use mandoline_core::model::wall_time::WallTime;
 use mandoline_core::owner::key_table::{Export, NamedKey, StateDigest, UnloadReason};
 use ring::digest::{Context, SHA256};
 
-use crate::key_engine::wall_clock::WallClock;
-
 /// How long a move waits for one call. The batch's keys are closed meanwhile, and their requests
 /// fail after 10 s.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,13 +36,7 @@ pub trait Application: Send + Sync + 'static {
         false
     }
 
-    /// Returns the clock of the application's alarms, if it has any. Its exports for a save then
-    /// have their alarm, and without a store it calls `KeyUse::note_alarm`.
-    fn alarm_clock(&self) -> Option<WallClock> {
-        None
-    }
-
-    /// Returns the alarm of a state that was just imported.
+    /// Returns the alarm of a state that was just imported, or an earlier time if that is unknown.
     fn imported_alarm(&self, _key: &NamedKey) -> Option<WallTime> {
         None
     }

@@ -26,7 +26,7 @@ use mandoline_core::owner::key_table::{
 use mandoline_core::owner::stamp::Stamp;
 use mandoline_plumbing::lock::lock;
 use mandoline_plumbing::problem_log::ProblemLog;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, SetOnce};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tracing::{debug, warn};
@@ -88,7 +88,7 @@ pub struct LoadedKeys {
     pub(super) store_health: StoreHealth,
     pub(super) backlogs: StoreBacklogs,
     pub(super) rankings: KeyRankings,
-    pub(super) alarms: Option<Alarms>,
+    pub(super) alarms: SetOnce<Alarms>,
 }
 
 /// A user of a key. The key is not evicted until this is dropped.
@@ -224,9 +224,8 @@ impl LoadedKeys {
         if application.has_hidden_changes() {
             table.expect_hidden_changes();
         }
-        let has_store = home == StateHome::Store;
         Self {
-            alarms: application.alarm_clock().map(|clock| Alarms::new(clock, has_store)),
+            alarms: SetOnce::new(),
             application,
             status,
             limit_name,
@@ -254,7 +253,7 @@ impl LoadedKeys {
 
     /// With a store, the schedule follows the commits instead, and outlasts evictions.
     fn note_alarm_in_memory(&self, key: &NamedKey, time: Option<WallTime>) {
-        if let Some(alarms) = self.alarms.as_ref().filter(|_| !self.has_store()) {
+        if let Some(alarms) = self.alarms.get().filter(|_| !self.has_store()) {
             alarms.set(key, time);
         }
     }

@@ -22,6 +22,7 @@ mod unanswered_loads;
 mod status;
 mod alarms;
 mod loaded_keys;
+mod alarm_watch;
 mod application_end;
 mod saving;
 mod state_budget;
@@ -38,6 +39,7 @@ use mandoline_core::owner::key_table::StateHome;
 use tokio::runtime::Handle;
 use tracing::debug;
 
+use crate::key_engine::alarms::Alarms;
 use crate::key_engine::ringing::Ringer;
 use crate::key_engine::saver::Saver;
 use crate::slicelet::{Builder, NotOwner};
@@ -55,6 +57,7 @@ pub use mandoline_core::owner::store::{
     STORED_KEY_MAX_BYTES, Store, StoreNews,
 };
 
+pub use crate::key_engine::alarm_watch::AlarmWatch;
 pub use crate::key_engine::application::{
     Application, CALL_TIMEOUT, ExportError, HashedState, ImportError, Ownership,
 };
@@ -178,19 +181,39 @@ impl KeyEngine {
         self.keys.status.watch_lease(self.carries()).await;
     }
 
+    /// Records that the application has alarms. Call this before it gets any key. Its exports for a
+    /// save then have their alarm. Without a store it needs [`KeyUse::note_alarm`] or an
+    /// [`AlarmWatch`].
+    pub fn enable_alarms(&self, clock: WallClock) {
+        drop(self.keys.alarms.set(Alarms::new(clock, self.has_store())));
+    }
+
+    /// Runs a call of the application that no request has caused. If the application crashes before
+    /// the call has succeeded, the leader suspects the key, as for a row that was being loaded.
+    pub async fn with_suspect<T, E>(
+        &self,
+        key: &NamedKey,
+        call: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
+        let loads = self.saver.as_ref().map(|saver| &saver.loads);
+        loads.inspect(|loads| loads.begin(key.hash));
+        let answer = call.await?;
+        loads.inspect(|loads| loads.note_answer(key.hash));
+        Ok(answer)
+    }
+
     /// Calls `ring` for each key whose alarm may be due, for ever. Run this beside [`Self::run`].
     pub async fn run_alarms<F>(&self, ring: impl Fn(NamedKey) -> F)
     where
         F: Future<Output = Result<RingEnd, String>>,
     {
-        if let Some(ringer) = Ringer::new(&self.keys, self.saver.as_deref()) {
-            tokio::join!(ringer.run(ring), ringer.report());
-        }
+        let ringer = Ringer::new(&self.keys, self.saver.as_deref()).await;
+        tokio::join!(ringer.run(ring), ringer.report());
     }
 
     /// Waits until the alarms that are due now have rung, or have to wait.
     pub async fn until_alarms_have_rung(&self) {
-        if let Some(alarms) = &self.keys.alarms {
+        if let Some(alarms) = self.keys.alarms.get() {
             alarms.until_idle().await;
         }
     }

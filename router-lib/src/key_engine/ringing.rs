@@ -36,10 +36,10 @@ pub(super) struct Ringer<'a> {
 }
 
 impl<'a> Ringer<'a> {
-    /// Returns `None` if the application has no alarms.
-    pub(super) fn new(keys: &'a LoadedKeys, saver: Option<&'a Saver>) -> Option<Self> {
-        let alarms = keys.alarms.as_ref()?;
-        Some(Self { keys, alarms, saver, failure_log: LogThrottle::default() })
+    /// Waits until the application is known to have alarms, possibly for ever.
+    pub(super) async fn new(keys: &'a LoadedKeys, saver: Option<&'a Saver>) -> Self {
+        let alarms = keys.alarms.wait().await;
+        Self { keys, alarms, saver, failure_log: LogThrottle::default() }
     }
 
     /// Runs for ever. `ring` uses a key as a request does, and its error is for operators.

@@ -237,7 +237,7 @@ impl Saver {
                 continue;
             }
             chain.state = state;
-            chain.alarm = alarm.time().filter(|_| self.keys.alarms.is_some());
+            chain.alarm = alarm.time().filter(|_| self.keys.alarms.initialized());
             chain.token = stamp.token;
             self.keys.rankings.note_size(&chain.key, chain.state.len());
             return Some(StepResult::Claimed(version, digest_of(&chain.state, chain.alarm)));
@@ -260,7 +260,7 @@ impl Saver {
         match imported {
             Ok(()) => {
                 // An earlier version may have saved the row without its alarm. A ring mends that.
-                if let Some(alarms) = &self.keys.alarms
+                if let Some(alarms) = self.keys.alarms.get()
                     && self.keys.application.imported_alarm(key) != chain.alarm
                 {
                     alarms.schedule().hint(key, WallTime::ZERO);
@@ -307,7 +307,7 @@ impl Saver {
         let statement =
             chain.waiting_save.take().unwrap_or_else(|| self.keys.backlogs.saves.begin());
         let Chain { key, state, alarm, .. } = &*chain;
-        let alarms = self.keys.alarms.as_ref();
+        let alarms = self.keys.alarms.get();
         let knows_alarm = alarms.is_some() || state.is_empty();
         let row_alarm = if knows_alarm { (*alarm).into() } else { RowAlarm::Kept };
         let row = Row { version, state: state.clone(), alarm: row_alarm };

@@ -82,7 +82,7 @@ impl Saver {
         // only copy in memory, and nobody would know.
         if known_epoch.replace(epoch) != Some(epoch) {
             self.keys.with(|table, _| table.check_all_rows());
-            self.keys.alarms.iter().for_each(|alarms| alarms.schedule().reread_rows());
+            self.keys.alarms.get().inspect(|alarms| alarms.schedule().reread_rows());
         }
         for text in deletions {
             self.delete(&NamedKey { hash: SliceKey::of(text.as_bytes()), text: text.into() })

@@ -28,7 +28,8 @@ impl WallClock {
         self.0.as_ref().map_or_else(SystemTime::now, manual)
     }
 
-    pub(crate) fn now(&self) -> WallTime {
+    /// Returns the date, rounded down.
+    pub fn now(&self) -> WallTime {
         WallTime::ZERO + since_1970(self.system_time())
     }
 }

@@ -238,6 +238,9 @@ impl<T: Value> Builder<T> {
         let status = Arc::new(TaskStatus::new(Arc::default()));
         let config = self.engine_config(group)?;
         let engine = KeyEngine::new(Arc::clone(&values) as _, Arc::clone(&status), config);
+        if self.alarm.is_some() {
+            engine.enable_alarms(self.clock);
+        }
 
         // With a thread of its own, a busy application delays no move.
         let steps = DrainSteps::new();

@@ -282,10 +282,6 @@ impl<T: Value> Application for Values<T> {
         Ok(Some(HashedState::new(bytes, alarm)))
     }
 
-    fn alarm_clock(&self) -> Option<WallClock> {
-        self.settings.alarm_of.map(|_| self.settings.clock.clone())
-    }
-
     fn imported_alarm(&self, key: &NamedKey) -> Option<WallTime> {
         let time_of = self.settings.alarm_of?;
         let slot = self.slot(key)?;

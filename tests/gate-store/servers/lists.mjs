@@ -1,9 +1,11 @@
 // Keeps a list of ids for each key: `node lists.mjs NAME [OPTION]`. It works with `--store` and with `--carry`.
 //
 //   POST /KEY?id=ID    appends ID. With `&padding=BYTES`, the state gets that much random text
+//                      With `&alarm=TIME`, the key appends "rung" at that time. The key `failing` fails to, until the
+//                      file `mended` exists, and the key `fatal` exits
 //   GET /KEY           answers with the list
 //   GET /KEY/events    joins the key's room by an event stream. Members get each new id
-//   WebSocket /KEY     joins the room too. Each message is an id to append
+//   WebSocket /KEY     joins the room too. Each message is an id to append, or `alarm TIME`
 //   POST /KEY/trailer  has its mark only in a trailer, and /KEY/interim only in a 100 response
 //   POST /KEY/held     sends nothing until the test calls `/_test/emit`
 //   POST /KEY/ping     changes nothing. GET /KEY/poll responds after 20 s, and GET /KEY/trickle has a body of 2 s
@@ -12,6 +14,7 @@
 // When its last member leaves, a room drops its list. Tests call `/_test/..` at the server's own port, which is in
 // the file NAME.port. The options are:
 //
+//   alarms             the server has alarms
 //   etag               the hook's GET has an ETag
 //   lowercase          requests use their key in lower case, but the hook does not
 //   unmarked           only the hook's GET returns the mark
@@ -21,7 +24,7 @@
 // If there is a file `release` at its start, it names a bad release: one that `hangs` or `cuts` bodies at /KEY/ping,
 // or that `forgets` how to read its state.
 import { randomBytes } from "node:crypto";
-import { existsSync, readFileSync, writeFileSync } from "node:fs";
+import { appendFileSync, existsSync, readFileSync, writeFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { json, text } from "node:stream/consumers";
 import { WebSocketServer } from "ws";
@@ -29,7 +32,7 @@ import { WebSocketServer } from "ws";
 /** @typedef {import("node:http").IncomingMessage} Request */
 /** @typedef {import("node:http").ServerResponse} Response */
 /** @typedef {(id: string) => void} Member */
-/** @typedef {{ ids: string[], padding: string }} State */
+/** @typedef {{ ids: string[], padding: string, alarm?: string }} State */
 /** @typedef {{ state: State, mark?: string, version: number, members: Set<Member>, held?: Response }} Entry */
 
 const [name, option] = process.argv.slice(2);
@@ -43,6 +46,7 @@ const report = { pid: process.pid, not_modified: 0, forgotten: /** @type {Record
 const server = createServer(async (request, response) => {
   const url = new URL(request.url ?? "", "http://server");
   if (url.pathname === "/_keys") return hook(request, url, response);
+  if (url.pathname === "/_keys/alarm") return ring(request, url, response);
   if (url.pathname.startsWith("/_test/")) return control(url, response);
 
   const key = keyOf(request);
@@ -66,6 +70,7 @@ const server = createServer(async (request, response) => {
   } else if (request.method === "POST") {
     const bytes = Number(url.searchParams.get("padding"));
     if (bytes) entry.state.padding = randomBytes(bytes).toString("base64").slice(0, bytes);
+    entry.state.alarm = url.searchParams.get("alarm") ?? entry.state.alarm;
     append(entry, url.searchParams.get("id") ?? "");
     response.end("appended");
   } else {
@@ -77,7 +82,11 @@ sockets.on("headers", (headers, request) => headers.push(`mandoline-mark: ${mark
 sockets.on("connection", (socket, request) => {
   const key = keyOf(request);
   join(key, socket, (id) => socket.send(id));
-  socket.on("message", (id) => append(entryOf(key), String(id)));
+  socket.on("message", (message) => {
+    const [id, time] = String(message).split(" ");
+    if (id === "alarm") entryOf(key).state.alarm = time;
+    append(entryOf(key), id);
+  });
   socket.on("error", () => socket.terminate());
 });
 writeFileSync(`${name}.port`, process.env.PORT ?? "");
@@ -146,6 +155,18 @@ async function hook(request, url, response) {
   response.writeHead(204).end();
 }
 
+/** @param {Request} request @param {URL} url @param {Response} response */
+function ring(request, url, response) {
+  if (request.headers["mandoline-hook"] !== "1") return response.writeHead(403).end();
+  const key = url.searchParams.get("key") ?? "";
+  if (key === "fatal") process.exit(1);
+  if (key === "failing" && !existsSync("mended")) return response.writeHead(500).end();
+  entryOf(key).state.alarm = undefined;
+  append(entryOf(key), "rung");
+  appendFileSync("rung", `${key}\n`);
+  response.setHeader("mandoline-mark", markOf(key)).writeHead(204).end();
+}
+
 /** @param {string} key @param {Request} request @param {Response} response */
 function pack(key, request, response) {
   const fault = faults.get(key);
@@ -155,6 +176,7 @@ function pack(key, request, response) {
   if (fault === "unframed")
     return request.socket.end(`HTTP/1.0 200 OK\r\nmandoline-mark: ${entry?.mark}\r\n\r\n{"ids":[`);
   if (entry?.mark) response.setHeader("mandoline-mark", entry.mark);
+  if (option === "alarms" || entry?.state.alarm) response.setHeader("mandoline-alarm", entry?.state.alarm ?? "none");
   if (fault) return response.writeHead(Number(fault)).end();
 
   if (!entry?.state.ids.length) return response.writeHead(204).end();

@@ -15,6 +15,7 @@ use mandoline_core::model::time::Time;
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
 
+use crate::alarms::AlarmKind;
 use crate::api::admin::context::AdminContext;
 use crate::api::admin::rights::sees_private_keys;
 use crate::leader_loop::{ActiveBrake, TaskMeasurement};
@@ -90,8 +91,12 @@ pub(super) fn job_status(
     };
 
     let hint = |Hint { kind, what, advice }| pb::Hint { name: kind.to_string(), what, advice };
+    let late_alarms = leader.work.key_alarms(name).into_iter().filter_map(|(session, report)| {
+        let (what, advice) = report.describe(&job.assignment.tasks.get(&session)?.info.name)?;
+        Some(pb::Hint { name: AlarmKind::KeyAlarmsLate.to_string(), what, advice: advice.into() })
+    });
     pb::JobStatus {
-        hints: hints.into_iter().map(hint).collect(),
+        hints: hints.into_iter().map(hint).chain(late_alarms).collect(),
         stale: consensus.role().borrow().leader_term().is_none(),
         incidents: incidents(context, name),
         losses: losses.iter().map(Into::into).collect(),

@@ -201,6 +201,18 @@ fn the_rows_are_read_again_for_late_saves_and_then_hourly() {
 }
 
 #[test]
+fn a_hint_during_a_ring_causes_another_ring() {
+    let mut schedule = AlarmSchedule::default();
+    schedule.hint(&key(1), at(1));
+    let key = schedule.begin_ring(at(1)).unwrap();
+    for second in [2, 3] {
+        schedule.hint(&key, at(second));
+    }
+    schedule.end_ring(at(1), &key, RingEnd::NotDue(Some(at(9))));
+    assert_eq!(schedule.deadline(), Some(at(2)));
+}
+
+#[test]
 fn without_a_store_an_alarm_stays_until_its_key_is_evicted() {
     let mut schedule = AlarmSchedule::default();
     schedule.set(&key(1), Some(at(0)));

@@ -113,7 +113,7 @@ impl Carrier {
         builder.abilities.state = self.state.clone();
         let note_added = move |slices: &[_]| {
             receiver.note_added(slices);
-            keys.alarms.iter().for_each(|alarms| alarms.note_added(slices));
+            keys.alarms.get().inspect(|alarms| alarms.note_added(slices));
         };
         builder.on_added(note_added).on_carry(self.peers.pull_key, move |ranges| {
             let outcome = runtime.block_on(Box::pin(sender.send(ranges)));
