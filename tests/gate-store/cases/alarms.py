@@ -25,7 +25,7 @@ def alarms_after_a_crash(service: Service, _: History) -> None:
 def alarms_in_memory(service: Service, _: History) -> None:
     start_gates(service, "--carry", "a")
     set_alarms(service, in_seconds(8), *KEYS)
-    room = WebSocket(service.port, "/room")
+    room = WebSocket(service.port, "room")
     room.send("alarm 0")
     assert room.read_through("rung") is not None
 

@@ -126,17 +126,17 @@ def export_drop_and_import(service: Service, history: History) -> None:
     assert JOB in refusal("export", "misspelt")
     file = service.folder / "keys.jsonl"
     file.write_text(exported.stdout[:-10], encoding="utf-8")
-    assert "has 1 task" in refusal("import", JOB, file.name) and "has 1 task" in refusal("drop", JOB, "--force")
+    assert "has 1 task" in refusal("import", JOB, str(file)) and "has 1 task" in refusal("drop", JOB, "--force")
 
     service.stop_gate("a")
     service.until("the job has no task", lambda: not service.tasks())
     assert "3 keys for good" in refusal("drop", JOB)
     service.mandoline("store", "drop", JOB, "--force")
-    assert "line 3" in refusal("import", JOB, file.name) and listed() == []
+    assert "line 3" in refusal("import", JOB, str(file)) and listed() == []
     file.write_text(exported.stdout, encoding="utf-8")
-    assert service.mandoline("store", "import", JOB, file.name)["keys"] == 3
-    assert "--replace" in refusal("import", JOB, file.name)
-    service.mandoline("store", "import", JOB, file.name, "--replace")
+    assert service.mandoline("store", "import", JOB, str(file))["keys"] == 3
+    assert "--replace" in refusal("import", JOB, str(file))
+    service.mandoline("store", "import", JOB, str(file), "--replace")
     assert service.run("store", "export", JOB).stdout == exported.stdout
 
     service.start_gate("a")
