@@ -23,7 +23,8 @@ impl ServerKeys {
         let Ok(Ok(permit)) = timeout(ADMIT_TIMEOUT, self.engine.admit(&key)).await else {
             return Ok(RingEnd::Postponed);
         };
-        match permit.load().await {
+        let loaded = if permit.try_load() { Ok(()) } else { permit.load().await };
+        match loaded {
             Ok(()) => {}
             Err(LoadError::NotOwner(_)) => return Ok(RingEnd::Postponed),
             Err(LoadError::Unavailable) => return Err("its key cannot be loaded".to_owned()),
