@@ -27,7 +27,7 @@ pub(crate) type RowHead = (Vec<u8>, i64, Option<i64>);
 /// Those that change rows do so only while the job's binding begins with `lock`, and leave a row
 /// with a higher stamp alone. So they do no harm even if they land late.
 #[async_trait::async_trait]
-pub(crate) trait BulkStatements {
+pub(crate) trait BulkStatements: Sync {
     /// Returns a page of rows in the order of their keys, beginning at `first`.
     async fn heads_from(&self, job: &str, first: &[u8]) -> Result<Vec<RowHead>, Error>;
 
@@ -47,6 +47,9 @@ pub(crate) trait BulkStatements {
         stamp: Stamp,
         keys: &[SavedKey],
     ) -> Result<(), Error>;
+
+    /// Tells the database's planner of many changed rows, if the user may.
+    async fn update_statistics(&self) {}
 
     /// Deletes the rows from the first of these keys to the second.
     async fn drop_rows(

@@ -91,6 +91,7 @@ impl LockedJob<'_> {
     /// Lets the tasks in, unless some of the changes may be missing.
     pub async fn unlock(self) -> Result<(), Error> {
         let Self { database, job, incarnation, lock, epoch, .. } = self;
+        database.backend.update_statistics().await;
         let why = if database.backend.poll(job.as_str()).await?.epoch != epoch {
             "the database has restarted or failed over meanwhile, so changes may be missing"
         } else if !database.change_binding(job, &lock, &incarnation.to_be_bytes()).await? {

@@ -75,6 +75,11 @@ impl BulkStatements for Postgres {
         Ok(self.pool.query(SLOW_TIMEOUT, &query, &parameters).await.map(drop)?)
     }
 
+    /// Until the next automatic vacuum, each page of keys or alarms would sort all rows of the job.
+    async fn update_statistics(&self) {
+        drop(self.pool.query(SLOW_TIMEOUT, "ANALYZE mandoline_state", &[]).await);
+    }
+
     async fn drop_rows(
         &self,
         job: &str,
