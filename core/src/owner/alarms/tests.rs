@@ -155,6 +155,18 @@ fn distant_alarms_need_one_page_and_overdue_ones_wait_in_the_store() {
 }
 
 #[test]
+fn many_alarms_that_a_slow_read_has_missed_are_read_later() {
+    let mut schedule = AlarmSchedule::with_store(PAGE_ROWS);
+    schedule.begin_read(at(0)).unwrap();
+    (0..100).for_each(|number| schedule.set(&key(number), Some(at(number))));
+    schedule.end_read(at(0), Some(&[]), |_| true);
+
+    let kept = std::iter::from_fn(|| schedule.begin_ring(at(100))).count();
+    let rest = schedule.begin_read(at(100)).unwrap();
+    assert_eq!((kept, rest.time), (PAGES_MAX * PAGE_ROWS, at(kept as u64)));
+}
+
+#[test]
 fn a_failing_alarm_backs_off_and_goes_after_the_others() {
     let mut schedule = AlarmSchedule::default();
     let [bad, good] = [1, 2].map(key);
