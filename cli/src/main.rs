@@ -386,6 +386,7 @@ mod tests {
             "install",
             "job validate",
             "job schema",
+            "store export",
             "shield rules",
             "access init",
             "access token",
