@@ -14,6 +14,7 @@ mod server_entry;
 mod kubernetes;
 mod server_list;
 mod child;
+mod server_port;
 mod task_config;
 pub mod hook_target;
 pub mod state_policy;

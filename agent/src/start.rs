@@ -17,10 +17,11 @@ use crate::child::find_process;
 use crate::config::{GatedServer, Mode, ServerCommand, ServerProcess, SingleServer};
 use crate::gate::Gate;
 use crate::gate::setup::GateSetup;
-use crate::local_address::{address_of, free_address};
+use crate::local_address::address_of;
 use crate::managed_servers::FollowedList;
 use crate::server_entry::ServerEntry;
 use crate::server_list::{ServerList, ServerSource, ServerUrl, default_name};
+use crate::server_port::reserve_address;
 use crate::started_servers::{Launch, StartedServers};
 use crate::task_config::MIN_INTERVAL;
 
@@ -124,7 +125,7 @@ impl OpenServers {
         let launch = Launch { chooses_port: url.is_none(), ..launch(command) };
         let url = match url {
             Some(given) => given,
-            None => ServerUrl { address: free_address()?, grpc: false, tls: false },
+            None => ServerUrl { address: reserve_address()?, grpc: false, tls: false },
         };
 
         let address = url.address.clone();

@@ -25,11 +25,11 @@ use tracing::{info, warn};
 use crate::child::output::OutputTail;
 use crate::child::port::names_port;
 use crate::context::AgentContext;
-use crate::local_address::free_address;
 use crate::registrar::keep_registered;
 use crate::reload::pass::{Pass, quote};
 use crate::reload::socket::{Connection, ReloadOrder, ReloadReport, listen};
 use crate::server_entry::ServerEntry;
+use crate::server_port::reserve_address;
 use crate::started_servers::StartedServers;
 
 /// The time for a new server to become healthy, unless an option gives another.
@@ -137,7 +137,7 @@ impl Reloader {
         }
 
         let has_trial = !order.skips_canary && current.gate().is_exclusive();
-        let entry = ServerEntry::new(self.task.clone(), free_address()?);
+        let entry = ServerEntry::new(self.task.clone(), reserve_address()?);
         let mut agent = current.agent.with_gate(current.gate().sibling(&entry.address, reload)?);
         agent.gate.iter().for_each(|gate| gate.begin_reload(has_trial));
         agent.info.revision = order.revision.unwrap_or(agent.info.revision);
