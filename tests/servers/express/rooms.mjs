@@ -2,7 +2,7 @@
 import express from "express";
 import { Server } from "socket.io";
 import { WebSocketServer } from "ws";
-import { Keys } from "../../../examples/game/keys.ts";
+import { Keys } from "../../../bindings/keys/node/src/keys.ts";
 
 const counters = new Keys({
   format: 1,
