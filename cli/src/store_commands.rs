@@ -338,7 +338,7 @@ async fn delete(
     if status.tasks.is_empty() && !status.stale {
         // This stamp is above those of all former owners, and below those of all later ones.
         let stamp = Stamp { token: generation, count: u64::MAX };
-        database.delete(job, key, stamp).await.map_err(UserError::new)?;
+        database.delete(job, key.as_bytes(), stamp).await.map_err(UserError::new)?;
     }
     let began = Instant::now();
     while database.is_deletion_pending(job, key).await.map_err(UserError::new)? {

@@ -1,7 +1,6 @@
 //! The messages by which a gate carries its server's memory to the next owner.
 
 use std::io::{self, Write};
-use std::sync::Arc;
 
 use bytes::Bytes;
 use mandoline_core::model::hand_off::HandOffId;
@@ -37,8 +36,8 @@ pub struct CarriedBatch {
 pub struct CarriedKey {
     /// The slice key.
     pub hash: SliceKey,
-    /// The key as the server knows it.
-    pub text: Arc<str>,
+    /// The key with its kind. Version 0.1.1 reads this as a text, and so refuses a named kind.
+    pub row_key: Bytes,
     /// The bytes that the server gave.
     pub state: Bytes,
     /// The version in which the job's store has these bytes. `None` if the owner has no store.
@@ -87,7 +86,7 @@ impl CarriedKey {
     pub fn wire_bytes(&self) -> usize {
         // The hash takes nine, and three tags with their lengths take at most six each. A version
         // takes 24, and two for its tag and length. The flag takes two.
-        self.text.len() + self.state.len() + 29 + self.version.map_or(0, |_| 26)
+        self.row_key.len() + self.state.len() + 29 + self.version.map_or(0, |_| 26)
     }
 }
 
@@ -97,7 +96,7 @@ values! {
 }
 message!(CarryOffer = CarryOffer { batch, ranges, bytes });
 message!(CarriedBatch = CarriedBatch { keys });
-message!(CarriedKey = CarriedKey { hash, text, state, version, is_unflushed });
+message!(CarriedKey = CarriedKey { hash, row_key, state, version, is_unflushed });
 message!(CarryReceipt = CarryReceipt { tried, refused });
 message!(CarryRefusal = CarryRefusal { index, why });
 
@@ -118,7 +117,7 @@ mod tests {
     fn a_batch_that_is_written_key_by_key_reads_as_one() {
         let key = |length: usize| CarriedKey {
             hash: SliceKey(u64::MAX - length as u64),
-            text: "ä".repeat(length.min(500)).into(),
+            row_key: "ä".repeat(length.min(500)).into(),
             state: vec![0xff; length].into(),
             version: (length != 1).then_some(Stamp { count: length as u64, ..Stamp::ZERO }),
             is_unflushed: length > 1,

@@ -72,23 +72,23 @@ async fn a_save_sets_keeps_or_clears_the_alarm_of_its_row(place: &Place) {
         let steps = [(at, at), (RowAlarm::Kept, at), (RowAlarm::None, RowAlarm::None)];
         for (step, (alarm, expected)) in (0..).step_by(3).zip(steps) {
             let change = async |key: &String| {
-                database.claim(&job, key, stamp(token, step)).await.unwrap();
+                database.claim(&job, key.as_bytes(), stamp(token, step)).await.unwrap();
                 let saved = Row { alarm, ..row(stamp(token, step + 1), "state") };
-                assert_eq!(database.save(&job, key, saved).await, Ok(true));
-                let claimed = database.claim(&job, key, stamp(token, step + 2)).await;
+                assert_eq!(database.save(&job, key.as_bytes(), saved).await, Ok(true));
+                let claimed = database.claim(&job, key.as_bytes(), stamp(token, step + 2)).await;
                 assert_eq!(claimed.unwrap().unwrap().alarm, expected);
             };
             for chunk in keys.chunks(200) {
                 join_all(chunk.iter().map(change)).await;
             }
-            let listed = keys.iter().map(|key| ListedAlarm { time, key: key.as_str().into() });
+            let listed = keys.iter().map(|key| ListedAlarm { time, key: key.clone().into() });
             assert!(all_alarms(&database).await.into_iter().eq(listed.filter(|_| expected == at)));
         }
     }
 
-    database.save(&job, "0000", Row { alarm: at, ..row(stamp(3, 1), "state") }).await.unwrap();
+    database.save(&job, b"0000", Row { alarm: at, ..row(stamp(3, 1), "state") }).await.unwrap();
     database.request_deletion(&job, "0000").await.unwrap();
-    database.delete(&job, "0000", stamp(3, 2)).await.unwrap();
+    database.delete(&job, b"0000", stamp(3, 2)).await.unwrap();
     assert_eq!(place.number(ROWS_WITH_ALARMS), 0);
 }
 
@@ -99,10 +99,12 @@ async fn alarms_are_refused_until_the_tables_are_upgraded(place: &Place) {
     let started = map.store(database.clone()).alarm(|it| it.due, ring).start();
     assert!(matches!(started, Err(StartError::StoreWithoutAlarms)));
     let due = Row { alarm: RowAlarm::At(WallTime::ZERO), ..row(stamp(3, 1), "state") };
-    assert!(database.save(&job(), "ann", due.clone()).await.unwrap_err().contains("store upgrade"));
+    assert!(
+        database.save(&job(), b"ann", due.clone()).await.unwrap_err().contains("store upgrade")
+    );
 
     database.upgrade().await.unwrap();
-    assert_eq!(database.save(&job(), "ann", due).await, Ok(true));
+    assert_eq!(database.save(&job(), b"ann", due).await, Ok(true));
     assert_eq!(all_alarms(&database).await.len(), 1);
     place.run("DROP INDEX mandoline_state_alarms");
 }
@@ -162,7 +164,7 @@ async fn a_version_without_alarms_erases_none_and_a_later_load_adds_the_missing_
 async fn a_former_owners_late_save_and_an_outage_of_the_store_lose_no_alarm() {
     let (service, place) = (service().await, Place::sqlite());
     let link = Link::to(&place).await;
-    link.claim(&job(), "late", stamp(0, 1)).await.unwrap();
+    link.claim(&job(), b"late", stamp(0, 1)).await.unwrap();
     let map = add_ringing(&service, "old", &link).await;
     service.advance(SECOND).await;
 
@@ -170,7 +172,7 @@ async fn a_former_owners_late_save_and_an_outage_of_the_store_lose_no_alarm() {
     ciborium::into_writer(&timer(SystemTime::UNIX_EPOCH), &mut state).unwrap();
     let alarm = RowAlarm::At(WallTime::ZERO);
     let late = Row { version: stamp(0, 2), state: state.into(), alarm };
-    assert_eq!(link.save(&job(), "late", late).await, Ok(true));
+    assert_eq!(link.save(&job(), b"late", late).await, Ok(true));
     link.set_broken(true);
     service.advance(16 * SECOND).await;
     assert_eq!(place.number(ROWS_WITH_ALARMS), 1);

@@ -17,8 +17,8 @@ with_both_databases!(each_key_of_a_batch_has_its_own_result, a_bad_row_fails_alo
 /// Returns the results of a claim and then a save of each key, with all keys at once.
 async fn write_all(database: &Database, keys: &[&str], count: u64) -> Vec<Result<bool, String>> {
     let write = async |key: &&str| {
-        database.claim(&job(), key, stamp(1, count)).await?;
-        database.save(&job(), key, row(stamp(1, count + 1), key)).await
+        database.claim(&job(), key.as_bytes(), stamp(1, count)).await?;
+        database.save(&job(), key.as_bytes(), row(stamp(1, count + 1), key)).await
     };
     join_all(keys.iter().map(write)).await
 }
@@ -42,7 +42,8 @@ async fn check_batches(database: &Database) {
         }
     };
 
-    let claim = async |number: u64, stamp| database.claim(&job, &number.to_string(), stamp).await;
+    let claim =
+        async |number: u64, stamp| database.claim(&job, number.to_string().as_bytes(), stamp).await;
     let first = numbers().filter(|it| !is_missing(*it));
     for row in
         join_all(first.map(|it| claim(it, stamp(if is_fenced(it) { 9 } else { 1 }, 1)))).await
@@ -50,10 +51,11 @@ async fn check_batches(database: &Database) {
         assert_eq!(row.unwrap().unwrap().version, Stamp::ZERO);
     }
 
-    let save =
-        async |number: u64| database.save(&job, &number.to_string(), saved_row(number)).await;
+    let save = async |number: u64| {
+        database.save(&job, number.to_string().as_bytes(), saved_row(number)).await
+    };
     let saves = join_all(numbers().map(save)).await;
-    let check = async |number: u64| database.version(&job, &number.to_string()).await;
+    let check = async |number: u64| database.version(&job, number.to_string().as_bytes()).await;
     let versions = join_all(numbers().map(check)).await;
     let claims = join_all(numbers().map(|it| claim(it, stamp(3, 1)))).await;
     for (at, number) in numbers().enumerate() {
@@ -64,7 +66,7 @@ async fn check_batches(database: &Database) {
     }
 
     // A statement that was given up may still wait beside its successor.
-    let save = |count| database.save(&job, "0", row(stamp(3, count), "twice"));
+    let save = |count| database.save(&job, b"0", row(stamp(3, count), "twice"));
     assert_eq!(join_all([3, 2, 4].map(save)).await, [Ok(true), Ok(false), Ok(true)]);
 }
 
@@ -88,7 +90,7 @@ async fn a_bad_row_fails_alone(place: &Place) {
             }
         }
     }
-    assert_eq!(database.save(&job(), "bad", row(stamp(1, 9), "mended")).await, Ok(true));
+    assert_eq!(database.save(&job(), b"bad", row(stamp(1, 9), "mended")).await, Ok(true));
 }
 
 #[tokio::test]
@@ -96,7 +98,7 @@ async fn a_bad_row_fails_alone(place: &Place) {
 async fn keys_that_wait_together_share_a_commit_and_a_dropped_one_is_not_sent() {
     let server = start_postgres();
     let database = bound(&url_of(server.port())).await;
-    assert!(database.claim(&job(), "dropped", stamp(1, 1)).now_or_never().is_none());
+    assert!(database.claim(&job(), b"dropped", stamp(1, 1)).now_or_never().is_none());
     assert_eq!(write_all(&database, &["a", "b", "c"], 1).await, vec![Ok(true); 3]);
     assert_eq!(
         server.run("SELECT count(*), count(DISTINCT xmin::text) FROM mandoline_state"),
@@ -118,7 +120,7 @@ async fn locked_rows_delay_no_other_key() {
 
     let job = job();
     let waiting = Box::pin(async {
-        let save = database.save(&job, "a", row(stamp(1, 3), "late"));
+        let save = database.save(&job, b"a", row(stamp(1, 3), "late"));
         tokio::join!(save, write_all(&database, &locked[1..], 3))
     });
     let others = Box::pin(write_all(&database, &["free", "new"], 3));
@@ -181,7 +183,7 @@ async fn no_save_goes_into_a_file_that_was_deleted_or_replaced() {
         let [file, moved] = [name, "moved"].map(|name| dir.path().join(name));
 
         let is_refused = async || {
-            let save = database.save(&job(), "key", row(stamp(1, 3), "lost")).await;
+            let save = database.save(&job(), b"key", row(stamp(1, 3), "lost")).await;
             [save.err(), database.poll(&job()).await.err()]
                 .map(|why| why.is_some_and(|it| it.contains("was deleted or replaced")))
         };

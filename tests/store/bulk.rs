@@ -32,11 +32,11 @@ async fn keys_are_read_as_they_were_put_and_a_drop_spares_other_jobs(place: &Pla
     let (database, job, other) = (bound(&place.url()).await, job(), "other".parse().unwrap());
     database.bind(&other, INCARNATION, TakeOver::No).await.unwrap();
     for (job, key) in [(&job, "00000"), (&job, "empty"), (&other, "00000")] {
-        database.claim(job, key, stamp(1, 1)).await.unwrap();
+        database.claim(job, key.as_bytes(), stamp(1, 1)).await.unwrap();
     }
     for (job, count) in [(&job, 2), (&job, 3), (&other, 2)] {
         let patched = row(stamp(1, count), &chat(9_000 + count));
-        assert_eq!(database.save(job, "00000", patched).await, Ok(true));
+        assert_eq!(database.save(job, b"00000", patched).await, Ok(true));
     }
 
     // More than a page, and more bytes than one statement reads.
@@ -53,7 +53,10 @@ async fn keys_are_read_as_they_were_put_and_a_drop_spares_other_jobs(place: &Pla
     locked.put(stamp(2, u64::MAX), &keys).await.unwrap();
     locked.unlock().await.unwrap();
     assert!(read(&database, "").await.into_iter().eq(keys.iter().cloned().map(Ok)));
-    assert_eq!(database.save(&job, "00000", row(stamp(2, 9), "a former owner's")).await, Ok(false));
+    assert_eq!(
+        database.save(&job, b"00000", row(stamp(2, 9), "a former owner's")).await,
+        Ok(false)
+    );
 
     let mut pages = database.keys(&job, "1000").await.unwrap();
     let page = pages.next().await.unwrap().unwrap();
@@ -73,7 +76,7 @@ async fn a_lock_keeps_tasks_out_until_some_command_has_ended(place: &Place) {
     let refusal = Error::RowsLocked(job.clone());
     let mut failed = database.lock(&job, INCARNATION).await.unwrap();
     failed.put(stamp(1, u64::MAX), &[saved("ann", "first", None)]).await.unwrap();
-    assert_eq!(database.claim(&job, "bob", stamp(2, 1)).await, Err(refusal.to_string()));
+    assert_eq!(database.claim(&job, b"bob", stamp(2, 1)).await, Err(refusal.to_string()));
     let alarms = database.alarms_after(&job, &ListedAlarm::default()).await;
     assert_eq!(alarms, Err(refusal.to_string()));
     assert_eq!(database.keys(&job, "").await.err(), Some(refusal.clone()));
@@ -89,7 +92,7 @@ async fn a_lock_keeps_tasks_out_until_some_command_has_ended(place: &Place) {
     }
 
     database.lock(&job, INCARNATION).await.unwrap().unlock().await.unwrap();
-    let claimed = database.claim(&job, "ann", stamp(2, 1)).await;
+    let claimed = database.claim(&job, b"ann", stamp(2, 1)).await;
     assert_eq!(claimed, Ok(Some(row(stamp(1, u64::MAX), "first"))));
 }
 

@@ -62,7 +62,7 @@ async fn a_commit_that_the_standby_may_lack_has_failed() {
     server.start(&["-c", "client_min_messages=error"]);
     let database = bound(&url_of(server.port())).await;
     let job = job();
-    database.claim(&job, "key", stamp(1, 1)).await.unwrap();
+    database.claim(&job, b"key", stamp(1, 1)).await.unwrap();
     server.crash();
     server.start(&["-c", "client_min_messages=error", "-c", "synchronous_standby_names=away"]);
     let database = Database::open(&url_of(server.port())).await.unwrap();
@@ -71,7 +71,7 @@ async fn a_commit_that_the_standby_may_lack_has_failed() {
         until_connections(&server, "wait_event = 'SyncRep'", "1").await;
         server.run(&format!("SELECT pg_cancel_backend(pid) {OF_STORE}"));
     };
-    let (saved, ()) = tokio::join!(database.save(&job, "key", row(stamp(1, 2), "local")), cancel);
+    let (saved, ()) = tokio::join!(database.save(&job, b"key", row(stamp(1, 2), "local")), cancel);
     assert!(
         saved.as_ref().is_err_and(|it| it.contains("without its synchronous standby")),
         "{saved:?}"

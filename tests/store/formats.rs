@@ -20,9 +20,9 @@ async fn open_golden(place: &Place, format: u32) -> Database {
     place.load_golden(format);
     let database = Database::open(&place.url()).await.unwrap();
     assert_eq!(database.bind(&job(), INCARNATION, TakeOver::No).await, Ok(BindOutcome::Unchanged));
-    assert_eq!(database.claim(&job(), "ann", stamp(2, 2)).await, Ok(None));
+    assert_eq!(database.claim(&job(), b"ann", stamp(2, 2)).await, Ok(None));
     assert_eq!(
-        database.claim(&job(), "ann", stamp(3, 1)).await,
+        database.claim(&job(), b"ann", stamp(3, 1)).await,
         Ok(Some(row(stamp(1, 7), "cart")))
     );
     database
@@ -32,7 +32,7 @@ async fn tables_of_format_1_are_read_and_stay_as_they_are(place: &Place) {
     let database = open_golden(place, 1).await;
     check_stamps(&database).await;
     let large = chat(9_000);
-    assert_eq!(database.save(&job(), "ann", row(stamp(3, 2), &large)).await, Ok(true));
+    assert_eq!(database.save(&job(), b"ann", row(stamp(3, 2), &large)).await, Ok(true));
     assert_eq!(place.number("SELECT max(length(state)) FROM mandoline_state"), large.len() as u32);
 
     database.bind(&"other".parse().unwrap(), INCARNATION, TakeOver::No).await.unwrap();
@@ -45,7 +45,7 @@ async fn tables_of_format_1_are_read_and_stay_as_they_are(place: &Place) {
 async fn format_1_needs_no_functions_and_uses_lz4_with_them() {
     let place = Place::postgres();
     let database = open_golden(&place, 1).await;
-    database.save(&job(), "ann", row(stamp(3, 2), &chat(9_000))).await.unwrap();
+    database.save(&job(), b"ann", row(stamp(3, 2), &chat(9_000))).await.unwrap();
     let with_lz4 =
         "SELECT count(*) FROM mandoline_state WHERE pg_column_compression(state) = 'lz4'";
     assert_eq!(place.number(with_lz4), 1);
@@ -62,7 +62,7 @@ async fn tables_of_format_2_are_read(place: &Place) {
         [("base", 8, "a cart with apples"), ("patched", 9, "a cart with apples and pears")]
     {
         assert_eq!(
-            database.claim(&job(), key, stamp(3, 1)).await,
+            database.claim(&job(), key.as_bytes(), stamp(3, 1)).await,
             Ok(Some(row(stamp(1, count), state)))
         );
     }
@@ -74,7 +74,7 @@ async fn running_tasks_follow_an_upgrade_and_those_of_0_1_1_are_locked_out(place
     let url = place.url();
     let [sleeping, operator] =
         [Database::open(&url).await.unwrap(), Database::open(&url).await.unwrap()];
-    polling.claim(&job(), "key", stamp(3, 1)).await.unwrap();
+    polling.claim(&job(), b"key", stamp(3, 1)).await.unwrap();
     for _ in 0..2 {
         operator.upgrade().await.unwrap();
     }
@@ -83,15 +83,18 @@ async fn running_tasks_follow_an_upgrade_and_those_of_0_1_1_are_locked_out(place
 
     polling.poll(&job()).await.unwrap();
     for (count, lines) in [(2, 9_000), (3, 9_001)] {
-        assert_eq!(polling.save(&job(), "key", row(stamp(3, count), &chat(lines))).await, Ok(true));
+        assert_eq!(
+            polling.save(&job(), b"key", row(stamp(3, count), &chat(lines))).await,
+            Ok(true)
+        );
     }
     assert_ne!(patch_bytes(place), 0);
 
     // Neither of its statements may take the row for one of format 1.
     assert_eq!(sleeping.format(), Format::One);
-    let is_saved = sleeping.save(&job(), "key", row(stamp(3, 4), "plain")).await.unwrap();
+    let is_saved = sleeping.save(&job(), b"key", row(stamp(3, 4), "plain")).await.unwrap();
     let expected =
         if is_saved { row(stamp(3, 4), "plain") } else { row(stamp(3, 3), &chat(9_001)) };
-    assert!(sleeping.claim(&job(), "key", stamp(4, 1)).await == Ok(Some(expected)));
+    assert!(sleeping.claim(&job(), b"key", stamp(4, 1)).await == Ok(Some(expected)));
     assert_eq!(sleeping.state(&job(), "ann").await, Ok(Some(b"cart".to_vec())));
 }

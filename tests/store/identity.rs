@@ -36,7 +36,7 @@ async fn a_copy_in_another_server_or_in_the_same_is_refused() {
 
         // A task may learn of the record only after it has connected.
         copy.expect_database(recorded.unwrap());
-        assert_eq!(copy.claim(&job(), "key", stamp(1, 1)).await, Err(refusal.to_string()));
+        assert_eq!(copy.claim(&job(), b"key", stamp(1, 1)).await, Err(refusal.to_string()));
         assert_eq!(copy.unrecorded_database(), None);
     }
 }
@@ -75,7 +75,7 @@ async fn a_pooler_cannot_pass_a_save_to_the_former_primary_unnoticed() {
     let listen = free_address();
     let _pooler = server.start_pooler(listen);
     let database = bound(&url_of(listen.port())).await;
-    database.claim(&job(), "key", stamp(1, 1)).await.unwrap();
+    database.claim(&job(), b"key", stamp(1, 1)).await.unwrap();
     promote(&mut server);
     until("the new primary", async || database.poll(&job()).await.is_ok()).await;
     assert_eq!(database.identity().unwrap().timeline, Some(2));
@@ -84,7 +84,7 @@ async fn a_pooler_cannot_pass_a_save_to_the_former_primary_unnoticed() {
     run_script(&server, "rm -r data && mv former data");
     server.start(&[]);
     let is_refused = async || {
-        let save = database.save(&job(), "key", row(stamp(1, 2), "lost")).await;
+        let save = database.save(&job(), b"key", row(stamp(1, 2), "lost")).await;
         save.unwrap_err().contains("former primary")
     };
     until("the refusal", is_refused).await;

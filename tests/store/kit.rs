@@ -236,18 +236,18 @@ impl Store for Link {
         self.database()?.probe(job).await
     }
 
-    async fn claim(&self, job: &JobName, key: &str, stamp: Stamp) -> Result<Option<Row>, String> {
+    async fn claim(&self, job: &JobName, key: &[u8], stamp: Stamp) -> Result<Option<Row>, String> {
         self.state.claims.fetch_add(1, Ordering::SeqCst);
         self.database()?.claim(job, key, stamp).await
     }
 
-    async fn save(&self, job: &JobName, key: &str, row: Row) -> Result<bool, String> {
+    async fn save(&self, job: &JobName, key: &[u8], row: Row) -> Result<bool, String> {
         self.state.saves.fetch_add(1, Ordering::SeqCst);
         let _turn = self.state.save_lock.read().await;
         self.database()?.save(job, key, row).await
     }
 
-    async fn version(&self, job: &JobName, key: &str) -> Result<Stamp, String> {
+    async fn version(&self, job: &JobName, key: &[u8]) -> Result<Stamp, String> {
         self.database()?.version(job, key).await
     }
 
@@ -267,7 +267,7 @@ impl Store for Link {
         self.database()?.delete_empty_rows(job).await
     }
 
-    async fn delete(&self, job: &JobName, key: &str, stamp: Stamp) -> Result<(), String> {
+    async fn delete(&self, job: &JobName, key: &[u8], stamp: Stamp) -> Result<(), String> {
         self.database()?.delete(job, key, stamp).await
     }
 }

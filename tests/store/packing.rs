@@ -38,19 +38,19 @@ struct Owner {
 impl Owner {
     async fn new(place: &Place) -> Self {
         let database = bound(&place.url()).await;
-        database.claim(&job(), "key", stamp(1, 1)).await.unwrap();
+        database.claim(&job(), b"key", stamp(1, 1)).await.unwrap();
         Self { database, reader: bound(&place.url()).await, count: 1 }
     }
 
     async fn save(&mut self, state: &str) {
         self.count += 1;
         let saved = row(stamp(1, self.count), state);
-        assert_eq!(self.database.save(&job(), "key", saved.clone()).await, Ok(true));
+        assert_eq!(self.database.save(&job(), b"key", saved.clone()).await, Ok(true));
         assert!(self.load().await == Ok(Some(saved)), "save {} reads differently", self.count);
     }
 
     async fn load(&self) -> Result<Option<Row>, String> {
-        self.reader.claim(&job(), "key", stamp(1, self.count)).await
+        self.reader.claim(&job(), b"key", stamp(1, self.count)).await
     }
 }
 
@@ -63,7 +63,7 @@ async fn a_small_change_writes_a_small_patch_until_a_new_base_is_due(place: &Pla
 
     // A late patch is refused like any other save.
     let late = row(stamp(1, 2), &chat(40_002));
-    assert_eq!(owner.database.save(&job(), "key", late).await, Ok(false));
+    assert_eq!(owner.database.save(&job(), b"key", late).await, Ok(false));
 
     let mut has_patch = Vec::new();
     for round in 1..=6 {
@@ -141,13 +141,13 @@ async fn a_damaged_row_is_an_error_for_its_key_alone_and_can_be_deleted(place: &
         ));
         let job = job();
         let (load, other) =
-            tokio::join!(owner.load(), owner.reader.claim(&job, "other", stamp(1, 1)));
+            tokio::join!(owner.load(), owner.reader.claim(&job, b"other", stamp(1, 1)));
         assert_eq!(load.err(), Some(damaged.to_string()), "{damage}");
         assert!(other.is_ok() && owner.reader.state(&job, "key").await == Err(damaged.clone()));
     }
 
     owner.reader.request_deletion(&job(), "key").await.unwrap();
-    owner.reader.delete(&job(), "key", stamp(1, owner.count)).await.unwrap();
+    owner.reader.delete(&job(), b"key", stamp(1, owner.count)).await.unwrap();
     assert_eq!(owner.load().await, Ok(Some(row(stamp(1, owner.count), ""))));
     owner.save(&chat(1_003)).await;
 }

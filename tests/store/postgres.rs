@@ -49,9 +49,9 @@ async fn a_crash_of_the_server_fails_no_request_and_loses_no_asynchronous_commit
     let mut server = Postgres::create(free_address().port());
     server.start(&lazy);
     let database = bound(&url_of(server.port())).await;
-    database.claim(&job(), "quiet", stamp(1, 1)).await.unwrap();
+    database.claim(&job(), b"quiet", stamp(1, 1)).await.unwrap();
     let row = Row { version: stamp(1, 2), state: "state".into(), alarm: RowAlarm::None };
-    assert_eq!(database.save(&job(), "quiet", row).await, Ok(true));
+    assert_eq!(database.save(&job(), b"quiet", row).await, Ok(true));
     server.crash();
 
     let service = service().await;
@@ -62,7 +62,7 @@ async fn a_crash_of_the_server_fails_no_request_and_loses_no_asynchronous_commit
     });
     let (written, _server) = tokio::join!(set(&map, "ann", 1), restart);
     assert_eq!(written, Ok(()));
-    assert_eq!(database.version(&job(), "quiet").await, Ok(stamp(1, 2)));
+    assert_eq!(database.version(&job(), b"quiet").await, Ok(stamp(1, 2)));
 }
 
 #[tokio::test]

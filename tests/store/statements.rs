@@ -30,9 +30,9 @@ async fn a_row_refuses_lower_stamps(place: &Place) {
 }
 
 pub(crate) async fn check_stamps(database: &Database) {
-    let claim = async |stamp| database.claim(&job(), "key", stamp).await.unwrap();
-    let save = async |stamp, state| database.save(&job(), "key", row(stamp, state)).await.unwrap();
-    let version = async || database.version(&job(), "key").await.unwrap();
+    let claim = async |stamp| database.claim(&job(), b"key", stamp).await.unwrap();
+    let save = async |stamp, state| database.save(&job(), b"key", row(stamp, state)).await.unwrap();
+    let version = async || database.version(&job(), b"key").await.unwrap();
 
     assert!(!save(stamp(1, 1), "unclaimed").await);
     assert_eq!(version().await, Stamp::ZERO);
@@ -59,12 +59,20 @@ async fn keys_and_states_stay_data(place: &Place) {
         ["a", "A", "a ", "a\0", "a\0b", "'; DROP TABLE mandoline_state; --", "\\x61", &longest];
     let state_of = |key: &str| Bytes::from([key.as_bytes(), &[0, 0xff]].concat());
     for key in keys {
-        assert!(database.claim(&job(), key, stamp(1, 1)).await.unwrap().unwrap().state.is_empty());
+        assert!(
+            database
+                .claim(&job(), key.as_bytes(), stamp(1, 1))
+                .await
+                .unwrap()
+                .unwrap()
+                .state
+                .is_empty()
+        );
         let row = Row { version: stamp(1, 2), state: state_of(key), alarm: RowAlarm::None };
-        assert!(database.save(&job(), key, row).await.unwrap());
+        assert!(database.save(&job(), key.as_bytes(), row).await.unwrap());
     }
     for key in keys {
-        let row = database.claim(&job(), key, stamp(1, 3)).await.unwrap().unwrap();
+        let row = database.claim(&job(), key.as_bytes(), stamp(1, 3)).await.unwrap().unwrap();
         assert_eq!(row.state, state_of(key));
     }
 }
@@ -74,7 +82,7 @@ async fn a_job_belongs_to_one_cluster(place: &Place) {
     let claim = async |incarnation| {
         let mut stamp = stamp(1, 1);
         stamp.token.incarnation = incarnation;
-        database.claim(&job(), "key", stamp).await.map(|row| row.is_some())
+        database.claim(&job(), b"key", stamp).await.map(|row| row.is_some())
     };
     let bind = async |incarnation, take_over| database.bind(&job(), incarnation, take_over).await;
 
@@ -100,8 +108,8 @@ async fn a_job_belongs_to_one_cluster(place: &Place) {
 async fn only_old_empty_rows_are_deleted(place: &Place) {
     let database = bound(&place.url()).await;
     let write = async |key, state| {
-        database.claim(&job(), key, stamp(1, 1)).await.unwrap();
-        database.save(&job(), key, row(stamp(1, 2), state)).await.unwrap();
+        database.claim(&job(), key.as_bytes(), stamp(1, 1)).await.unwrap();
+        database.save(&job(), key.as_bytes(), row(stamp(1, 2), state)).await.unwrap();
     };
     write("old", "state").await;
     write("old and empty", "").await;
@@ -115,17 +123,17 @@ async fn only_old_empty_rows_are_deleted(place: &Place) {
     for (key, expected) in
         [("old", stamp(1, 2)), ("empty", stamp(1, 2)), ("old and empty", Stamp::ZERO)]
     {
-        assert_eq!(database.version(&job(), key).await, Ok(expected), "{key}");
+        assert_eq!(database.version(&job(), key.as_bytes()).await, Ok(expected), "{key}");
     }
 }
 
 async fn a_deletion_needs_a_request_and_a_high_stamp(place: &Place) {
     let owner = bound(&place.url()).await;
     let operator = Database::open(&place.url()).await.unwrap();
-    owner.claim(&job(), "key", stamp(2, 1)).await.unwrap();
-    owner.save(&job(), "key", row(stamp(2, 2), "state")).await.unwrap();
+    owner.claim(&job(), b"key", stamp(2, 1)).await.unwrap();
+    owner.save(&job(), b"key", row(stamp(2, 2), "state")).await.unwrap();
     let is_deleted_by = async |stamp| {
-        owner.delete(&job(), "key", stamp).await.unwrap();
+        owner.delete(&job(), b"key", stamp).await.unwrap();
         operator.state(&job(), "key").await.unwrap().is_none()
     };
     assert_eq!(owner.poll(&job()).await.unwrap().deletions, [""; 0]);
@@ -141,7 +149,7 @@ async fn a_deletion_needs_a_request_and_a_high_stamp(place: &Place) {
     assert!(!is_deleted_by(stamp(1, 9)).await && !is_deleted_by(foreign).await);
     assert!(is_deleted_by(stamp(2, 3)).await);
     assert_eq!(operator.is_deletion_pending(&job(), "key").await, Ok(false));
-    assert_eq!(owner.save(&job(), "key", row(stamp(2, 2), "delayed")).await, Ok(false));
+    assert_eq!(owner.save(&job(), b"key", row(stamp(2, 2), "delayed")).await, Ok(false));
 }
 
 async fn missing_or_newer_tables_are_refused(place: &Place) {

@@ -249,7 +249,7 @@ impl RequestKey {
     fn named(&self) -> Result<NamedKey, GateError> {
         let bytes = self.bytes.as_ref().expect("a gate with a hook has no grouped key");
         let text = str::from_utf8(bytes).map_err(|_| GateError::KeyEncoding)?;
-        Ok(NamedKey { hash: self.hash, text: text.into() })
+        Ok(NamedKey { hash: self.hash, text: text.into(), kind: None })
     }
 }
 

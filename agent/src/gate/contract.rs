@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use http::{Method, Response, StatusCode};
+use mandoline::Generation;
 use mandoline::key_engine::{
     Application as _, ExportError, ImportError, NamedKey, Ownership, UnloadReason,
 };
-use mandoline::{Generation, SliceKey};
 use mandoline_core::model::user_error::UserError;
 use mandoline_distributor::dial::random_seed;
 
@@ -107,7 +107,7 @@ pub(super) async fn try_import(handlers: &Handlers, state: Bytes) -> Result<(), 
 
 fn made_up_key() -> NamedKey {
     let text = format!("mandoline-probe-{:016x}", random_seed());
-    NamedKey { hash: SliceKey::of(text.as_bytes()), text: text.into() }
+    NamedKey::new(&text)
 }
 
 async fn get(handlers: &Handlers, key: &NamedKey) -> Result<Response<StateBody>, String> {

@@ -119,6 +119,12 @@ impl Application for Handlers {
         state: Bytes,
         ownership: Ownership,
     ) -> Result<(), ImportError> {
+        // The server would take such a row for the state of the key without a kind.
+        if let Some(kind) = &key.kind {
+            return Err(ImportError::Refused(format!(
+                "a gate has no kinds of key: delete the rows of kind {kind}, or run the program that wrote them"
+            )));
+        }
         match self.put(key, state, ownership).await {
             Ok(_) => Ok(()),
             Err(PutError::Failed(error)) => Err(error),

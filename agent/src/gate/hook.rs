@@ -295,8 +295,11 @@ mod tests {
 
     #[test]
     fn only_a_conflict_that_names_keys_of_its_call_says_that_they_are_busy() {
-        let requested =
-            ["ann", "bob"].map(|text| NamedKey { hash: SliceKey(0), text: text.into() });
+        let requested = ["ann", "bob"].map(|text| NamedKey {
+            hash: SliceKey(0),
+            text: text.into(),
+            kind: None,
+        });
         for (status, body, expected) in [
             (200, r#"{"busy": ["ann"]}"#, Ok(&requested[..0])),
             (409, r#"{"busy": ["bob", "bob"], "why": 1}"#, Ok(&requested[1..])),

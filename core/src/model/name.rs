@@ -76,6 +76,10 @@ name! {
     /// The stable name of a task, kept over restarts.
     TaskName
 }
+name! {
+    /// The name of a kind of key, in a job that has several.
+    KindName
+}
 
 #[cfg(test)]
 mod tests {

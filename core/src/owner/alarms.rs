@@ -188,8 +188,7 @@ impl AlarmSchedule {
         is_own: impl Fn(SliceKey) -> bool,
     ) {
         for ListedAlarm { time, key } in page.into_iter().flatten() {
-            let key = NamedKey { hash: SliceKey::of(key.as_bytes()), text: key.clone() };
-            if is_own(key.hash) {
+            if let Some(key) = NamedKey::from_row_key(key).filter(|key| is_own(key.hash)) {
                 self.hint(&key, *time);
             }
         }

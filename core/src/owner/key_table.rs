@@ -53,7 +53,7 @@ use crate::owner::key_table::spares::Spares;
 pub use crate::owner::key_table::batch::{Batch, Export, InvalidReceipt};
 pub use crate::owner::key_table::call_pace::CallPace;
 pub use crate::owner::key_table::conditions::{Conditions, KeyRight, Pressure, ServerState};
-pub use crate::owner::key_table::entry::{NamedKey, UnloadReason};
+pub use crate::owner::key_table::entry::UnloadReason;
 pub use crate::owner::key_table::receiving::{KeyOrigin, OfferError, Placement, StageError};
 pub use crate::owner::key_table::saving::{CopyVoid, FlushStatus};
 pub use crate::owner::key_table::sending::BatchOutdated;
@@ -62,6 +62,7 @@ pub use crate::owner::key_table::stored_key::{
     StateDigest, StepResult, StoreLane, StoreStep, Ticket, UnflushedCopy,
 };
 pub use crate::owner::key_table::unloading::UnloadCall;
+pub use crate::owner::named_key::NamedKey;
 
 /// How long an abandoned handler may run on: as long as a move waits for a request by default.
 const RUNS_ON_FOR: Duration = Duration::from_secs(300);

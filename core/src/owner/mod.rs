@@ -2,6 +2,7 @@
 //! and when it lets the key go.
 
 pub mod stamp;
+pub mod named_key;
 pub mod store;
 pub mod row_layout;
 pub mod store_backlog;

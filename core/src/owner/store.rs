@@ -1,7 +1,6 @@
 //! What a task asks of a database. The crate `mandoline-store` has the implementations, and the
 //! library calls them, so the trait stands below both.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,7 +30,8 @@ pub const ALARM_PAGE_ROWS: usize = 1_000;
 /// The latest time of an alarm, because databases have no unsigned numbers.
 pub const LAST_ALARM: WallTime = WallTime::from_millis(i64::MAX as u64);
 
-/// A database with one row for each key of a job. Empty bytes stand for a key without state.
+/// A database with one row for each key of a job. Empty bytes stand for a key without state. A
+/// `key` is a [row key](crate::owner::named_key::NamedKey::row_key).
 ///
 /// Each call has to end by itself within seconds. A call that fails may have taken effect, or may
 /// still do so later. Operators read its error, so that has the cause and what to do.
@@ -58,14 +58,14 @@ pub trait Store: Send + Sync + 'static {
 
     /// Raises the stamp of a key's row, which it creates if need be, and returns the row. Returns
     /// `None` if the row has a higher stamp. Fails unless the job is bound to the stamp's cluster.
-    async fn claim(&self, job: &JobName, key: &str, stamp: Stamp) -> Result<Option<Row>, String>;
+    async fn claim(&self, job: &JobName, key: &[u8], stamp: Stamp) -> Result<Option<Row>, String>;
 
     /// Commits a key's state, with the stamp as its version. Returns false if the row is missing or
     /// has a higher stamp.
-    async fn save(&self, job: &JobName, key: &str, row: Row) -> Result<bool, String>;
+    async fn save(&self, job: &JobName, key: &[u8], row: Row) -> Result<bool, String>;
 
     /// Returns the version of a key's row, or [`Stamp::ZERO`] if there is none.
-    async fn version(&self, job: &JobName, key: &str) -> Result<Stamp, String>;
+    async fn version(&self, job: &JobName, key: &[u8]) -> Result<Stamp, String>;
 
     /// Returns the next [`ALARM_PAGE_ROWS`] alarms of all keys, by their times and then their keys.
     async fn alarms_after(
@@ -83,7 +83,7 @@ pub trait Store: Send + Sync + 'static {
 
     /// Saves an empty state, and ends the operator's request in the same transaction. Does nothing
     /// if the request is over, or if the row has a higher stamp.
-    async fn delete(&self, job: &JobName, key: &str, stamp: Stamp) -> Result<(), String>;
+    async fn delete(&self, job: &JobName, key: &[u8], stamp: Stamp) -> Result<(), String>;
 }
 
 /// What a task learns by polling.
@@ -93,7 +93,7 @@ pub struct StoreNews {
     /// its server has started.
     pub epoch: i64,
     /// The keys whose deletion an operator waits for.
-    pub deletions: Vec<String>,
+    pub deletions: Vec<Vec<u8>>,
 }
 
 /// A key's state in the store.
@@ -125,7 +125,7 @@ pub struct ListedAlarm {
     /// When the alarm is due.
     pub time: WallTime,
     /// The row's key.
-    pub key: Arc<str>,
+    pub key: Bytes,
 }
 
 impl RowAlarm {

@@ -43,7 +43,7 @@ async fn compare() -> Outcome {
     println!("{:>6}{}", "KiB", "        store      UPDATE".repeat(2));
     for size in SIZES_KIB {
         let key = size.to_string();
-        database.claim(&job, &key, Stamp { token: TOKEN, count: 0 }).await?;
+        database.claim(&job, key.as_bytes(), Stamp { token: TOKEN, count: 0 }).await?;
         let mut chat = Chat::of_size(size << 10);
         let before = Costs::so_far(&client).await?;
         for count in 1..=writes {
@@ -51,7 +51,9 @@ async fn compare() -> Outcome {
             std::hint::black_box(digest(&SHA256, &state));
             let version = Stamp { token: TOKEN, count };
             assert!(
-                database.save(&job, &key, Row { version, state, alarm: RowAlarm::None }).await?
+                database
+                    .save(&job, key.as_bytes(), Row { version, state, alarm: RowAlarm::None })
+                    .await?
             );
         }
         let store = Costs::so_far(&client).await?.each_since(before, writes);

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use mandoline_core::model::database_identity::DatabaseIdentity;
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::name::JobName;
+use mandoline_core::owner::named_key::NamedKey;
 use mandoline_core::owner::row_layout::{RowContent, SaveVerdict};
 use mandoline_core::owner::stamp::Stamp;
 use mandoline_core::owner::store::{ListedAlarm, Row, Store, StoreNews, URL_VARIABLE};
@@ -206,7 +207,7 @@ impl Database {
         let Some(row) = self.backend.read_row(job.as_str(), key.as_bytes()).await? else {
             return Ok(None);
         };
-        let Row { state, .. } = self.unpack(job, key, row).await?;
+        let Row { state, .. } = self.unpack(job, key.as_bytes(), row).await?;
         Ok((!state.is_empty()).then(|| state.into()))
     }
 
@@ -299,7 +300,7 @@ impl Database {
     async fn claim_row(
         &self,
         job: &JobName,
-        key: &str,
+        key: &[u8],
         stamp: Stamp,
     ) -> Result<Option<Row>, Error> {
         let claim = || self.rows.claims.run(job, request(key, 0, Claim(stamp)));
@@ -316,7 +317,7 @@ impl Database {
         }
     }
 
-    async fn save_row(&self, job: &JobName, key: &str, row: Row) -> Result<bool, Error> {
+    async fn save_row(&self, job: &JobName, key: &[u8], row: Row) -> Result<bool, Error> {
         let RowAccess { saves, packer, .. } = &*self.rows;
         let save = |content: RowContent<Bytes>| {
             let (RowContent::Plain(bytes) | RowContent::Base(bytes) | RowContent::Patch(_, bytes)) =
@@ -340,10 +341,10 @@ impl Database {
     pub(crate) async fn unpack(
         &self,
         job: &JobName,
-        key: &str,
+        key: &[u8],
         row: PackedRow,
     ) -> Result<Row, Error> {
-        let damaged = || Error::DamagedRow(job.clone(), SliceKey::of(key.as_bytes()));
+        let damaged = || Error::DamagedRow(job.clone(), hash_of(key));
         self.rows.packer.unpack(row).await.ok_or_else(damaged)
     }
 }
@@ -374,15 +375,15 @@ impl Store for Database {
         as_text(self.backend.probe(job.as_str()).await)
     }
 
-    async fn claim(&self, job: &JobName, key: &str, stamp: Stamp) -> Result<Option<Row>, String> {
+    async fn claim(&self, job: &JobName, key: &[u8], stamp: Stamp) -> Result<Option<Row>, String> {
         as_text(self.claim_row(job, key, stamp).await)
     }
 
-    async fn save(&self, job: &JobName, key: &str, row: Row) -> Result<bool, String> {
+    async fn save(&self, job: &JobName, key: &[u8], row: Row) -> Result<bool, String> {
         as_text(self.save_row(job, key, row).await)
     }
 
-    async fn version(&self, job: &JobName, key: &str) -> Result<Stamp, String> {
+    async fn version(&self, job: &JobName, key: &[u8]) -> Result<Stamp, String> {
         as_text(self.rows.checks.run(job, request(key, 0, Check)).await)
     }
 
@@ -397,19 +398,15 @@ impl Store for Database {
         // A task that starts during an import must not take half of the alarms for all.
         as_text(self.check_is_whole(job).await)?;
         let time = after.time.as_millis().cast_signed();
-        let rows = self.backend.alarms_after(job.as_str(), time, after.key.as_bytes()).await;
-        let list = |(time, key): (i64, Vec<u8>)| ListedAlarm {
-            time: read_time(time),
-            key: String::from_utf8_lossy(&key).into(),
-        };
+        let rows = self.backend.alarms_after(job.as_str(), time, &after.key).await;
+        let list =
+            |(time, key): (i64, Vec<u8>)| ListedAlarm { time: read_time(time), key: key.into() };
         Ok(as_text(rows)?.into_iter().map(list).collect())
     }
 
     async fn poll(&self, job: &JobName) -> Result<StoreNews, String> {
         let Poll { epoch, format, deletions } = as_text(self.backend.poll(job.as_str()).await)?;
         as_text(self.note_format(format).await)?;
-        let deletions =
-            deletions.into_iter().filter_map(|key| String::from_utf8(key).ok()).collect();
         Ok(StoreNews { epoch, deletions })
     }
 
@@ -418,8 +415,8 @@ impl Store for Database {
         Ok(deleted == u64::from(DELETE_ROWS_MAX))
     }
 
-    async fn delete(&self, job: &JobName, key: &str, stamp: Stamp) -> Result<(), String> {
-        as_text(self.backend.delete(job.as_str(), key.as_bytes(), stamp).await)
+    async fn delete(&self, job: &JobName, key: &[u8], stamp: Stamp) -> Result<(), String> {
+        as_text(self.backend.delete(job.as_str(), key, stamp).await)
     }
 }
 
@@ -459,8 +456,13 @@ fn is_locked(binding: &[u8]) -> bool {
     binding.first_chunk().is_some_and(|it| u64::from_be_bytes(*it) & LOCKED != 0)
 }
 
-fn request<S>(key: &str, state_bytes: usize, statement: S) -> RowRequest<S> {
-    RowRequest { key: Bytes::copy_from_slice(key.as_bytes()), state_bytes, statement }
+/// Returns the hash by which tasks name the key of a row.
+pub(crate) fn hash_of(row_key: &[u8]) -> SliceKey {
+    NamedKey::from_row_key(row_key).map_or_else(|| SliceKey::of(row_key), |key| key.hash)
+}
+
+fn request<S>(key: &[u8], state_bytes: usize, statement: S) -> RowRequest<S> {
+    RowRequest { key: Bytes::copy_from_slice(key), state_bytes, statement }
 }
 
 fn as_text<T>(result: Result<T, Error>) -> Result<T, String> {

@@ -90,11 +90,10 @@ impl KeyPages<'_> {
             for part in heads.split_inclusive(is_full) {
                 let [(first, ..), (last, ..)] = [&part[0], &part[part.len() - 1]];
                 for (key, row) in database.backend.rows_between(job.as_str(), first, last).await? {
-                    let key = text_of(&key);
                     match database.unpack(job, &key, row).await {
                         Ok(Row { state, .. }) if state.is_empty() => {}
                         row => take(row.map(|Row { state, alarm, .. }| SavedKey {
-                            key,
+                            key: text_of(&key),
                             state,
                             alarm: alarm.time(),
                         }))?,

@@ -41,7 +41,7 @@ pub(crate) struct Packer {
     threads: Semaphore,
 }
 
-type RowKey = (JobName, Box<str>);
+type RowKey = (JobName, Box<[u8]>);
 
 struct Base {
     name: Stamp,
@@ -61,7 +61,7 @@ impl Packer {
     }
 
     /// Returns the cheapest way to save a state in format 2.
-    pub(crate) async fn pack(&self, job: &JobName, key: &str, row: &Row) -> RowContent<Bytes> {
+    pub(crate) async fn pack(&self, job: &JobName, key: &[u8], row: &Row) -> RowContent<Bytes> {
         if !(PLAIN_MAX_BYTES + 1..=STATE_MAX_BYTES).contains(&row.state.len()) {
             return RowContent::Plain(row.state.clone());
         }
@@ -80,7 +80,7 @@ impl Packer {
     pub(crate) async fn pack_whole(
         &self,
         job: &JobName,
-        key: &str,
+        key: &[u8],
         row: &Row,
     ) -> RowContent<Bytes> {
         let whole = row.clone();

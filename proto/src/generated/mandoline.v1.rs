@@ -3409,8 +3409,9 @@ pub struct CarriedBatch {
 pub struct CarriedKey {
     #[prost(fixed64, tag = "1")]
     pub hash: u64,
-    #[prost(string, tag = "2")]
-    pub text: ::prost::alloc::string::String,
+    /// The key's text. For a named kind of key: 0xFF, the kind, 0xFF and the text.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub row_key: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "3")]
     pub state: ::prost::bytes::Bytes,
     /// The stamp with which the owner has saved this state in the job's store. Empty if the owner has

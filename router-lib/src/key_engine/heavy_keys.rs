@@ -93,7 +93,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn sizes_follow_the_keys_in_memory_and_waits_keep_their_longest_for_a_minute() {
-        let key = |number| NamedKey { hash: SliceKey(number), text: "".into() };
+        let key = |number| NamedKey { hash: SliceKey(number), text: "".into(), kind: None };
         let rankings = KeyRankings::default();
         let report = |gone| {
             let HeavyKeys { largest, longest_held } =

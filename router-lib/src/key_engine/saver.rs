@@ -171,7 +171,8 @@ impl Saver {
             StoreStep::Export(saved) => Some(self.export(chain, saved).await),
             StoreStep::Save(version) => self.save(chain, version).await,
             StoreStep::Check => {
-                let check = self.store.version(&self.job, &chain.key.text);
+                let row_key = chain.key.row_key();
+                let check = self.store.version(&self.job, &row_key);
                 self.while_needed(&chain.key, check).await.map(StepResult::Checked)
             }
         }
@@ -224,7 +225,8 @@ impl Saver {
         self.follow_orders();
         loop {
             let statement = self.keys.backlogs.claims.begin();
-            let claim = self.store.claim(&self.job, &chain.key.text, stamp);
+            let row_key = chain.key.row_key();
+            let claim = self.store.claim(&self.job, &row_key, stamp);
             let row = self.while_needed(&chain.key, claim).await?;
             let Some(Row { version, state, alarm }) = row else {
                 return Some(self.note_reload(&chain.key, "another task has claimed it"));
@@ -312,7 +314,7 @@ impl Saver {
         let row_alarm = if knows_alarm { (*alarm).into() } else { RowAlarm::Kept };
         let row = Row { version, state: state.clone(), alarm: row_alarm };
         self.keys.rankings.note_size(key, state.len());
-        match self.while_needed(key, self.store.save(&self.job, &key.text, row)).await {
+        match self.while_needed(key, self.store.save(&self.job, &key.row_key(), row)).await {
             Some(true) => alarms.inspect(|alarms| alarms.set(key, *alarm)),
             Some(false) => return Some(StepResult::Refused),
             None => {

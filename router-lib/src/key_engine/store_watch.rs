@@ -3,7 +3,6 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::store_report::StoreStatus;
 use mandoline_core::owner::key_table::NamedKey;
 use mandoline_core::owner::store::StoreNews;
@@ -84,9 +83,8 @@ impl Saver {
             self.keys.with(|table, _| table.check_all_rows());
             self.keys.alarms.get().inspect(|alarms| alarms.schedule().reread_rows());
         }
-        for text in deletions {
-            self.delete(&NamedKey { hash: SliceKey::of(text.as_bytes()), text: text.into() })
-                .await?;
+        for key in deletions.iter().filter_map(|key| NamedKey::from_row_key(key)) {
+            self.delete(&key).await?;
         }
         Ok(())
     }
@@ -98,7 +96,9 @@ impl Saver {
         let Some(guard) = self.guard(key) else { return Ok(()) };
         let token = guard.fencing_token();
         match self.keys.change(|table, _| table.begin_deletion(key, token)) {
-            Some(stamp) => self.ask_store(self.store.delete(&self.job, &key.text, stamp)).await,
+            Some(stamp) => {
+                self.ask_store(self.store.delete(&self.job, &key.row_key(), stamp)).await
+            }
             None => Ok(()),
         }
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-use mandoline_core::model::key_hash::{KEY_MAX_BYTES, SliceKey};
+use mandoline_core::model::key_hash::KEY_MAX_BYTES;
 use mandoline_core::model::key_source::KeyError;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
@@ -158,7 +158,7 @@ impl<T: Value> Keyed<T> {
         if text.len() > STORED_KEY_MAX_BYTES && task.engine.has_store() {
             return Err(Error::KeyTooLong);
         }
-        let key = NamedKey { hash: SliceKey::of(text.as_bytes()), text: text.into() };
+        let key = NamedKey::new(text);
         task.engine.admit_load(&key)?;
         let admitted = match task.engine.try_admit(&key).transpose() {
             Some(admitted) => admitted,

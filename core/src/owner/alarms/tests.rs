@@ -17,7 +17,7 @@ const STEP: Duration = Duration::from_millis(50);
 
 fn key(number: u64) -> NamedKey {
     let text = number.to_string();
-    NamedKey { hash: SliceKey::of(text.as_bytes()), text: text.into() }
+    NamedKey::new(&text)
 }
 
 const fn at(seconds: u64) -> WallTime {
@@ -95,7 +95,7 @@ impl World {
         if let Some(after) = self.schedule.begin_read(now) {
             let list = |(key, time): (&NamedKey, &WallTime)| ListedAlarm {
                 time: *time,
-                key: key.text.clone(),
+                key: key.row_key().into_owned().into(),
             };
             let rows: BTreeSet<_> = self.rows.iter().map(list).filter(|it| *it > after).collect();
             self.page = Some(rows.into_iter().take(PAGE_ROWS).collect());
@@ -143,7 +143,8 @@ fn each_alarm_of_the_task_rings_long_before_the_hourly_read() {
 fn distant_alarms_need_one_page_and_overdue_ones_wait_in_the_store() {
     for time in [at(1_000), at(1)] {
         let mut schedule = AlarmSchedule::with_store(PAGE_ROWS);
-        let page = [1, 2].map(|number| ListedAlarm { time, key: key(number).text });
+        let page = [1, 2]
+            .map(|number| ListedAlarm { time, key: key(number).row_key().into_owned().into() });
         assert_eq!(schedule.begin_read(at(10)), Some(ListedAlarm::default()));
         schedule.end_read(at(10), Some(&page), |_| true);
         assert_eq!(schedule.begin_read(at(10)), None);

@@ -3,7 +3,7 @@
 use crate::model::key_hash::SliceKey;
 use crate::model::slice::{Slice, difference, union};
 use crate::model::work_report::StayReason;
-use crate::owner::key_table::entry::NamedKey;
+use crate::owner::named_key::NamedKey;
 
 /// What the application has for a key.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,24 +5,15 @@ use std::ops::{Add as _, Bound, Sub as _};
 use std::sync::Arc;
 
 use crate::model::generation::Generation;
-use crate::model::key_hash::SliceKey;
 use crate::model::slice::Slice;
 use crate::model::time::Time;
 use crate::owner::key_table::stored_key::StoredKey;
 use crate::owner::key_table::{KeyLimit, StateHome};
+use crate::owner::named_key::NamedKey;
 
 /// A key counts as having state after this many probes without a clear result. Otherwise one key
 /// that cannot be exported would make all new keys of a full table wait for their timeout.
 pub(super) const UNCLEAR_PROBES_MAX: u8 = 3;
-
-/// A key with its text. Keys are ordered by their slice keys.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct NamedKey {
-    /// The slice key. Several keys may share one.
-    pub hash: SliceKey,
-    /// The key as the application knows it.
-    pub text: Arc<str>,
-}
 
 /// Why the application has to evict a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -416,7 +407,7 @@ impl Timetable {
 
 /// Returns the bounds of a slice in a map of keys.
 pub(super) fn bounds(slice: Slice) -> (Bound<NamedKey>, Bound<NamedKey>) {
-    let first_with = |hash| NamedKey { hash, text: Arc::default() };
+    let first_with = |hash| NamedKey { hash, text: Arc::default(), kind: None };
     let end = slice.last().next().map(first_with).map_or(Bound::Unbounded, Bound::Excluded);
     (Bound::Included(first_with(slice.first())), end)
 }

@@ -12,8 +12,9 @@ use crate::model::key_hash::SliceKey;
 use crate::model::slice::{Slice, difference, intersection, union};
 use crate::model::time::Time;
 use crate::owner::key_table::conditions::{Conditions, Pressure};
-use crate::owner::key_table::entry::{KeyState, NamedKey, UnloadReason, bounds};
+use crate::owner::key_table::entry::{KeyState, UnloadReason, bounds};
 use crate::owner::key_table::{KeyLimit, KeyTable};
+use crate::owner::named_key::NamedKey;
 
 /// Where a key comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,9 +11,8 @@
 use crate::model::time::Time;
 use crate::owner::key_table::KeyTable;
 use crate::owner::key_table::batch::Export;
-use crate::owner::key_table::entry::{
-    KeyEntry, KeyState, NamedKey, UNCLEAR_PROBES_MAX, UnloadReason,
-};
+use crate::owner::key_table::entry::{KeyEntry, KeyState, UNCLEAR_PROBES_MAX, UnloadReason};
+use crate::owner::named_key::NamedKey;
 
 /// The progress of the searches for empty keys.
 #[derive(Default)]

@@ -20,12 +20,13 @@ use crate::model::generation::Generation;
 use crate::model::key_hash::SliceKey;
 use crate::model::time::Time;
 use crate::owner::key_table::conditions::KeyRight;
-use crate::owner::key_table::entry::{KeyEntry, KeyState, NamedKey, UnloadReason};
+use crate::owner::key_table::entry::{KeyEntry, KeyState, UnloadReason};
 use crate::owner::key_table::stored_key::{
     ChainOutcome, StateDigest, StepQueue, StepResult, StoreLane, StoreStep, StoredKey, Ticket,
     UnflushedCopy,
 };
 use crate::owner::key_table::{KeyTable, StateHome};
+use crate::owner::named_key::NamedKey;
 use crate::owner::stamp::Stamp;
 
 /// The application's memory has no valid state for the key any more, so its users have to fail.

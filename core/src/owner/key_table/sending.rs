@@ -14,9 +14,10 @@ use crate::model::slice::{Slice, difference, union};
 use crate::model::time::Time;
 use crate::owner::key_table::batch::{Batch, Export};
 use crate::owner::key_table::conditions::Conditions;
-use crate::owner::key_table::entry::{KeyEntry, KeyState, NamedKey, UnloadReason, bounds};
+use crate::owner::key_table::entry::{KeyEntry, KeyState, UnloadReason, bounds};
 use crate::owner::key_table::unloading::CallOutcome;
 use crate::owner::key_table::{KeyTable, StateHome};
+use crate::owner::named_key::NamedKey;
 
 pub(super) struct KeyCopy<S> {
     /// `None` if the application had nothing.

@@ -24,9 +24,10 @@ use std::time::Duration;
 use crate::model::time::Time;
 use crate::owner::key_table::batch::Export;
 use crate::owner::key_table::conditions::{Conditions, KeyRight, Pressure};
-use crate::owner::key_table::entry::{KeyState, NamedKey};
+use crate::owner::key_table::entry::KeyState;
 use crate::owner::key_table::unloading::RETRY_AFTER;
 use crate::owner::key_table::{KeyTable, StateHome};
+use crate::owner::named_key::NamedKey;
 
 /// How long an orphan waits for a snapshot. New requests of its key wait too, and time out after
 /// twice as long.

@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 
 use crate::model::slice::Slice;
 use crate::owner::key_table::KeyTable;
-use crate::owner::key_table::entry::{KeyEntry, KeyState, NamedKey, bounds};
+use crate::owner::key_table::entry::{KeyEntry, KeyState, bounds};
+use crate::owner::named_key::NamedKey;
 
 /// The spares of a table.
 pub(super) struct Spares<S> {

@@ -10,10 +10,9 @@ use crate::model::slice::Slice;
 use crate::model::time::Time;
 use crate::model::work_report::StayReason;
 use crate::owner::key_table::conditions::{Conditions, KeyRight, Pressure};
-use crate::owner::key_table::entry::{
-    EntryCounts, KeyEntry, KeyState, NamedKey, UnloadReason, bounds,
-};
+use crate::owner::key_table::entry::{EntryCounts, KeyEntry, KeyState, UnloadReason, bounds};
 use crate::owner::key_table::{KeyLimit, KeyTable, StateHome};
+use crate::owner::named_key::NamedKey;
 
 /// The most keys in one call, and the most bytes of their texts. Even with escapes, the body of a
 /// hook's call stays below the 100 KB that servers accept by default.

@@ -172,8 +172,9 @@ impl Receiver {
         carried: CarriedKey,
         hand_off: &Move,
     ) -> Result<Option<NamedKey>, String> {
-        let CarriedKey { hash, text, state, version, is_unflushed } = carried;
-        let key = NamedKey { hash, text };
+        let CarriedKey { hash, row_key, state, version, is_unflushed } = carried;
+        let key = NamedKey::from_row_key(&row_key).ok_or("this version cannot read the key")?;
+        let key = NamedKey { hash, ..key };
         let key_use = timeout(CALL_TIMEOUT, self.stage(&key, hand_off, is_unflushed)).await;
         let key_use = match key_use
             .map_err(|_| "the server has yet to answer a call for the key")?

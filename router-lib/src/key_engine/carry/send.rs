@@ -204,5 +204,6 @@ impl Sender {
 
 fn carried(key: &NamedKey, state: &ExportedState) -> CarriedKey {
     let ExportedState { bytes: state, version, is_unflushed } = state.clone();
-    CarriedKey { hash: key.hash, text: Arc::clone(&key.text), state, version, is_unflushed }
+    let row_key = key.row_key().into_owned().into();
+    CarriedKey { hash: key.hash, row_key, state, version, is_unflushed }
 }

@@ -339,7 +339,7 @@ impl Application {
 }
 
 fn named(key: usize) -> NamedKey {
-    NamedKey { hash: SliceKey(key as u64), text: Default::default() }
+    NamedKey { hash: SliceKey(key as u64), text: Default::default(), kind: None }
 }
 
 fn slice(key: usize) -> Slice {

@@ -54,7 +54,7 @@ impl Rig {
         let row = Row { stamp: Stamp::ZERO, version: Stamp::ZERO, state: b'-' };
         Self {
             table: KeyTable::new(limit, StateHome::Store),
-            key: NamedKey { hash: SliceKey(1), text: "key".into() },
+            key: NamedKey { hash: SliceKey(1), text: "key".into(), kind: None },
             token: token(5),
             memory: b'-',
             row,

@@ -34,8 +34,11 @@ fn run_with(limit: KeyLimit, home: StateHome, steps: &str) -> String {
     let mut right = KeyRight::Owned;
     let mut calls = Vec::<UnloadCall>::new();
     let mut seen = Vec::new();
-    let key =
-        |name: &str| NamedKey { hash: SliceKey(name.as_bytes()[0].into()), text: name.into() };
+    let key = |name: &str| NamedKey {
+        hash: SliceKey(name.as_bytes()[0].into()),
+        text: name.into(),
+        kind: None,
+    };
     for step in steps.split(", ") {
         now += Duration::from_secs(1);
         match step.split_once(' ').unwrap_or((step, "")) {
