@@ -2,7 +2,7 @@
 
 import { createServer } from "node:http";
 import { type WebSocket, WebSocketServer } from "ws";
-import { Keys } from "../../bindings/keys/node/src/keys.js";
+import { Keys } from "mandoline-keys";
 
 const LINES = ["012", "345", "678", "036", "147", "258", "048", "246"].map((line) => [...line].map(Number));
 

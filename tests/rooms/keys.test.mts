@@ -5,7 +5,7 @@ import { once } from "node:events";
 import { createServer, type IncomingMessage, type ServerResponse, request as send } from "node:http";
 import type { AddressInfo } from "node:net";
 import { type TestContext, test } from "node:test";
-import { Keys, type Lifecycle } from "../../bindings/keys/node/src/keys.js";
+import { Keys, type Lifecycle } from "../../bindings/keys/node/src/index.js";
 
 type Note = { text: string };
 

@@ -1,8 +1,8 @@
-// Express, `ws` and Socket.IO on one server, with the keys.ts of examples/game. No route here deals with marks.
+// Express, `ws` and Socket.IO on one server, with mandoline-keys. No route here deals with marks.
 import express from "express";
 import { Server } from "socket.io";
 import { WebSocketServer } from "ws";
-import { Keys } from "../../../bindings/keys/node/src/keys.ts";
+import { Keys } from "mandoline-keys";
 
 const counters = new Keys({
   format: 1,

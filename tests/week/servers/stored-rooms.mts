@@ -3,7 +3,7 @@
 import { existsSync } from "node:fs";
 import { createServer } from "node:http";
 import { Server } from "socket.io";
-import { Keys } from "../../../bindings/keys/node/src/keys.js";
+import { Keys } from "mandoline-keys";
 
 const IS_BAD_RELEASE = existsSync("bad-release");
 
