@@ -1,8 +1,8 @@
 // Rooms of tic-tac-toe over WebSockets, at /ROOM?player=NAME. The first two players get X and O.
 
 import { createServer } from "node:http";
-import { type WebSocket, WebSocketServer } from "ws";
 import { Keys } from "mandoline-keys";
+import { type WebSocket, WebSocketServer } from "ws";
 
 const LINES = ["012", "345", "678", "036", "147", "258", "048", "246"].map((line) => [...line].map(Number));
 

@@ -19,6 +19,14 @@ def enter(reader: Reader, example: str) -> None:
     reader.run(f"cp -a '{ROOT}/examples/{example}/.' . && export npm_config_offline=true PIP_NO_INDEX=1")
 
 
+def enter_with_npm_package(reader: Reader, example: str) -> None:
+    """The example names mandoline-keys by a relative path, which is wrong in a copy."""
+    enter(reader, example)
+    package = ROOT / "bindings/keys/node"
+    reader.run(f"npm pkg set 'dependencies.mandoline-keys=file:{package}'")
+    reader.run(f"ln -sfn '{package}' node_modules/mandoline-keys")
+
+
 def stop_with_memory(reader: Reader) -> None:
     """The last gate exits with 1. The shell lists a job that has ended only once."""
     reader.follow("kill")
@@ -35,8 +43,20 @@ def start_with_store(reader: Reader) -> None:
     reader.run("until grep -qs 'is ready' ../dev; do kill -0 $dev; sleep .2; done")
 
 
-def chat(reader: Reader) -> None:
+def enter_chat(reader: Reader) -> None:
+    """Its README installs a package of the checkout, which must stay out of the environment that the steps share."""
+    reader.run(f"""
+        mkdir -p examples/chat bindings
+        ln -s '{ROOT}/bindings/keys' bindings/
+        # For this variable, 0 makes pip build with the tools that the step has installed.
+        export PIP_NO_BUILD_ISOLATION=0 PIP_PREFIX=$PWD/installed
+        export PYTHONPATH=$PIP_PREFIX/lib/python$(python3 -V | grep -oP '3\\.\\d+')/site-packages
+        cd examples/chat""")
     enter(reader, "chat")
+
+
+def chat(reader: Reader) -> None:
+    enter_chat(reader)
     reader.follow("pip install")
     expect(reader.follow("hello there"), '^data: "hello "$', '^data: "there "$', r"^data: \[DONE]$")
     # The reload waits for the answer.
@@ -74,7 +94,8 @@ def chat(reader: Reader) -> None:
 
 
 def chat_with_store(reader: Reader) -> None:
-    enter(reader, "chat")
+    enter_chat(reader)
+    reader.run(reader.unread[0].text.splitlines()[0])
     create = reader.unread[1].text
     start_with_store(reader)
     expect(reader.run(create), r"^data: \[DONE]$")
@@ -131,7 +152,7 @@ def finish_game(reader: Reader, boards: list[int]) -> None:
 
 
 def game(reader: Reader) -> None:
-    enter(reader, "game")
+    enter_with_npm_package(reader, "game")
     reader.follow("npm install")
     join_game(reader)
     boards = count_boards(reader)
@@ -141,7 +162,7 @@ def game(reader: Reader) -> None:
 
 
 def game_with_store(reader: Reader) -> None:
-    enter(reader, "game")
+    enter_with_npm_package(reader, "game")
     start_with_store(reader)
     join_game(reader)
     boards = count_boards(reader)

@@ -1,8 +1,8 @@
 // Express, `ws` and Socket.IO on one server, with mandoline-keys. No route here deals with marks.
 import express from "express";
+import { Keys } from "mandoline-keys";
 import { Server } from "socket.io";
 import { WebSocketServer } from "ws";
-import { Keys } from "mandoline-keys";
 
 const counters = new Keys({
   format: 1,

@@ -3,8 +3,8 @@
 
 import { existsSync } from "node:fs";
 import { createServer } from "node:http";
-import { WebSocketServer } from "ws";
 import { Keys } from "mandoline-keys";
+import { WebSocketServer } from "ws";
 
 const IS_BAD_RELEASE = existsSync("bad-release");
 

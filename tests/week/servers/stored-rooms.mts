@@ -2,8 +2,8 @@
 
 import { existsSync } from "node:fs";
 import { createServer } from "node:http";
-import { Server } from "socket.io";
 import { Keys } from "mandoline-keys";
+import { Server } from "socket.io";
 
 const IS_BAD_RELEASE = existsSync("bad-release");
 
