@@ -8,7 +8,7 @@ from functools import cache
 
 from fastapi import FastAPI, HTTPException, Request
 from fastapi.responses import StreamingResponse
-from keys import Keys, key_of
+from mandoline_keys import Keys, key_of
 from openai import AsyncOpenAI, OpenAIError
 from openai.types.chat import ChatCompletionMessageParam
 from pydantic import BaseModel

@@ -22,6 +22,7 @@ PAUSE_SECONDS = 0.5
 
 def reload_chat(service: Service, gates: int, times: int) -> Counter[str]:
     """Returns how the turns have ended, and how many are lost."""
+    service.env["PYTHONPATH"] = str(REPOSITORY / "bindings/keys/python")
     names = [f"chat-{number}" for number in range(gates)]
     for name in names:
         service.start_gate(name, [*CHAT, "--port", "{port}", "--no-access-log"])

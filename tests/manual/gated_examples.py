@@ -39,6 +39,10 @@ def stop_with_memory(reader: Reader) -> None:
 def start_with_store(reader: Reader) -> None:
     """Follows only the last section of a README."""
     del reader.unread[:-1]
+    start_dev(reader)
+
+
+def start_dev(reader: Reader) -> None:
     reader.run(f"{reader.take('mandoline dev').text.strip()} >../dev & dev=$!")
     reader.run("until grep -qs 'is ready' ../dev; do kill -0 $dev; sleep .2; done")
 
@@ -217,7 +221,33 @@ def mcp(reader: Reader) -> None:
     reader.follow("kill")
 
 
+def auction_in_node(reader: Reader) -> None:
+    enter_with_npm_package(reader, "auction/node")
+    start_dev(reader)
+    expect(reader.follow("deposits"), '"Accepted""Accepted"')
+    reader.run("curl -fsN $url/auctions/vase/watch >views & watcher=$!")
+    reader.wait_until("""grep -q '"closed_at":[0-9]' views""")
+    reader.run("kill $watcher; wait $watcher || true")
+    reader.run(KILL_SERVERS)
+    reader.wait_until("""curl -fs $url/wallets/ann | grep -q '"balance":70'""")
+    expect(reader.follow("wallets/ann"), '"holds":{}', '"bidder":"ann","amount":30},"closed_at":[0-9]+,"bids":1}')
+
+    # A bid that is refused for its id holds no money, and the public cannot call for a hold.
+    refusals = reader.run(f"""
+        {STATUS} $url/auctions/vase/bids -H 'Idempotency-Key: b1' -d '{{"bidder": "ann", "amount": 31}}'
+        {STATUS} $url/auctions/vase/bids -H 'Idempotency-Key: b 2' -d '{{"bidder": "ann", "amount": 31}}'
+        {STATUS} $url/auctions/vase/bids -d '{{"bidder": "ann", "amount": -1}}'
+        {STATUS} $url/auctions/none/bids -d '{{"bidder": "ann", "amount": 31}}'
+        {STATUS} $url/wallets/ann/holds/1/hold -d '{{"amount": 1}}'
+        {STATUS} $url/wallets/ann/holds/1/settle -H 'auction-secret: wrong' -d '{{}}'
+    """)
+    assert refusals.split() == ["422", "400", "400", "404", "403", "403"], refusals
+    expect(reader.run("curl -fsS $url/wallets/ann"), '"holds":{}')
+    reader.run("kill $dev; wait $dev")
+
+
 TESTS = [
+    Test(auction_in_node, "auction", ["examples/auction/node/README.md"]),
     Test(chat, "llm", ["examples/chat/README.md"]),
     Test(chat_with_store, "llm", ["examples/chat/README.md"]),
     Test(counter_in_node, "rooms", ["examples/counter/README.md"]),

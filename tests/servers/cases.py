@@ -163,7 +163,7 @@ def the_helper_file_marks_each_response(name: str, command: str, folder: str, wa
     """visit.mjs counts in each way, and fails on any response that it does not expect."""
     job = Job(name)
     line = f"--key query:room --hook /_keys --carry -- {command}"
-    gate = job.gate("a", line, folder, PYTHONPATH=str(REPOSITORY / "examples/chat"))
+    gate = job.gate("a", line, folder, PYTHONPATH=str(REPOSITORY / "bindings/keys/python"))
     job.until_spread(1)
     visit = ["node", str(HERE / "express/visit.mjs"), str(job.proxy("query:room").port), *ways]
     ended = subprocess.run(visit, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False)

@@ -141,4 +141,4 @@ async fn check_new_key(handlers: &Handlers, key: &NamedKey) -> Result<(), Unfit>
 const NO_OWNERSHIP: Ownership = Ownership { since: Generation::ZERO, token: Generation::ZERO };
 const MARK_ADVICE: &str = "keep the PUT's mark with the key's state: `entry.mark = request.headers['mandoline-mark']`. \
 Then add `response.setHeader('mandoline-mark', entry.mark)` to the PUT, to the hook's GET, and to each write and WebSocket upgrade of that key. \
-If you have copied keys.ts or keys.py, copy today's file instead";
+If you have copied keys.ts or keys.py, replace it by the package mandoline-keys, as docs/keep-state.md shows";

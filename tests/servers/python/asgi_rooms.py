@@ -1,9 +1,9 @@
-"""The routes of express/rooms.mjs without Socket.IO, with the keys.py of examples/chat."""
+"""The routes of express/rooms.mjs without Socket.IO, with the package mandoline-keys."""
 
 from fastapi import FastAPI, Request, WebSocket
 from fastapi.responses import RedirectResponse
 from fastapi.staticfiles import StaticFiles
-from keys import Keys
+from mandoline_keys import Keys
 from starlette.requests import HTTPConnection
 
 counters = Keys[int](format=1, pack=lambda count: b"%d" % count, unpack=lambda packed, _: int(packed))

@@ -1,4 +1,4 @@
-// The gated applications with Mandoline's store. Their servers use the helper files of the examples.
+// The gated applications with Mandoline's store. Their servers use the packages mandoline-keys.
 
 import { fileURLToPath } from "node:url";
 import { chat, converse } from "./chat.mjs";
@@ -18,7 +18,7 @@ export const storedApplications = [
     isStored: true,
     hasBadRelease: true,
     command: (port) => ["uvicorn", "stored_chat:app", "--app-dir", SERVERS, "--port", String(port), "--no-access-log"],
-    variables: { PYTHONPATH: fileURLToPath(new URL("../../../examples/chat", import.meta.url)) },
+    variables: { PYTHONPATH: fileURLToPath(new URL("../../../bindings/keys/python", import.meta.url)) },
     visit: (client) => converse(client, LONG_ANSWER_SECONDS),
     read: chat.read,
   },

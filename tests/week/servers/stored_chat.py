@@ -7,7 +7,7 @@ from pathlib import Path
 
 from fastapi import FastAPI, HTTPException, Request
 from fastapi.responses import StreamingResponse
-from keys import Keys
+from mandoline_keys import Keys
 
 IS_BAD_RELEASE = Path("bad-release").exists()
 
