@@ -8,7 +8,7 @@
 first := format tidy
 linters := scripts dependencies runner
 test_builds := quick-tests test-programs clippy
-with_binary := week rooms gate-store llm servers sessions systemd manual autosharding
+with_binary := week rooms gate-store llm servers keys sessions systemd manual autosharding
 other_builds := released wheel
 with_test_programs := update history chart clients traces python packages
 background := simulator

@@ -1,0 +1,76 @@
+"""The application of ../README.md, apart from its framework."""
+
+import json
+import os
+from collections.abc import Awaitable, Callable
+from datetime import timedelta
+
+from mandoline_keys import Keys, Request
+
+
+class Notes:
+    def __init__(self, alarm: Callable[[str, Request], Awaitable[None] | None]) -> None:
+        self.packs = 0
+        is_plain = "PLAIN" in os.environ
+        self.keys = Keys[str](
+            format=2,
+            also_reads=[0],
+            pack=self.pack,
+            unpack=unpack,
+            version=len,
+            is_busy=lambda note: note == "busy",
+            alarm_at=None if is_plain else alarm_at,
+            alarm=None if is_plain else alarm,
+            remember_requests=None if is_plain else timedelta(minutes=10),
+        )
+
+    def pack(self, note: str) -> bytes:
+        self.packs += 1
+        return note.encode()
+
+    def ring(self, note: str, request: Request) -> None:
+        match note.split()[2]:
+            case "fail":
+                raise RuntimeError("the alarm fails")
+            case "remove":
+                self.keys.remove(request)
+            case _:
+                self.keys.set(request, "rung")
+
+    def act(self, request: Request, action: str, body: bytes) -> str:
+        """Returns the body of the response."""
+        match action:
+            case "packs":
+                return str(self.packs)
+            case "get":
+                return self.keys.get(request) or ""
+            case "set":
+                self.keys.set(request, body.decode())
+            case "remove":
+                self.keys.remove(request)
+            case _:
+                result = self.keys.once(request, body, lambda: self.change(request, action, body.decode()))
+                return json.dumps(result, separators=(",", ":"), ensure_ascii=False)
+        return ""
+
+    def change(self, request: Request, action: str, text: str) -> object:
+        if action == "echo":
+            return text
+        note = self.keys.get(request) or ""
+        if action == "take":
+            self.keys.remove(request)
+            return {"text": note}
+        if note == "locked":
+            raise RuntimeError("the note is locked")
+        self.keys.set(request, note + text)
+        return {"text": note + text}
+
+
+def unpack(packed: bytes, number: int) -> str:
+    if packed == b"unreadable":
+        raise ValueError("the note is unreadable")
+    return f"{len(packed)} old bytes" if number == 0 else packed.decode()
+
+
+def alarm_at(note: str) -> float | None:
+    return float(note.split()[1]) / 1000 if note.startswith("at ") else None
