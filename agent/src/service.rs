@@ -10,6 +10,7 @@ use mandoline_cli_support::job_file::ServiceJob;
 use mandoline_config_values::text::Text;
 use mandoline_config_values::units::HumanDuration;
 use mandoline_config_values::yaml_file;
+use mandoline_core::model::name::JobName;
 use mandoline_core::model::spec::JobSpec;
 use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::UserError;
@@ -34,6 +35,10 @@ pub struct Service {
     pub session_cookie: Option<SessionCookie>,
     /// Whether proxies draw a key for a request without one.
     pub new_key: bool,
+    /// Whether proxies repeat the requests that have an `Idempotency-Key`.
+    pub idempotency_keys: bool,
+    /// The other services whose tasks it may call. Only `setup` reads this.
+    pub calls: Vec<JobName>,
     command: CommandWords,
     /// Whether the servers have gates, and what happens to their state.
     pub kind: ServerKind,
@@ -87,6 +92,10 @@ struct ServiceFile {
     max_keys: Option<NonZeroUsize>,
     #[serde(default)]
     new_key: bool,
+    #[serde(default)]
+    idempotency_keys: bool,
+    #[serde(default)]
+    calls: Vec<Text<JobName>>,
     route: Option<ServiceRoute>,
     each_host: Option<HostSettings>,
 }
@@ -244,8 +253,19 @@ impl ServiceFile {
             ServerKind::Gated(gate.state.clone().into_policy(has_cookie, Spelling::Fields)?)
         };
 
-        let Self { job, session_cookie, new_key, command, route, each_host, .. } = self;
-        Ok(Service { job, key, session_cookie, new_key, command, kind, gate, route, each_host })
+        Ok(Service {
+            job: self.job,
+            key,
+            session_cookie: self.session_cookie,
+            new_key: self.new_key,
+            idempotency_keys: self.idempotency_keys,
+            calls: self.calls.into_iter().map(|Text(job)| job).collect(),
+            command: self.command,
+            kind,
+            gate,
+            route: self.route,
+            each_host: self.each_host,
+        })
     }
 
     fn find_key(&self) -> Result<KeyFrom, UserError> {

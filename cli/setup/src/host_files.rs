@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::iter::once;
 use std::net::{IpAddr, SocketAddr};
 
 use mandoline_cli_support::assigner_client::HOST_CLIENT_FILE;
@@ -69,7 +70,9 @@ impl HostFiles<'_> {
             let caller =
                 if service.layout.is_first() { "gates".to_owned() } else { format!("job-{job}") };
             let uri = service.layout.uri();
-            writeln!(text, "  {caller}: {{certificates: ['{uri}'], may: [serve {job}]}}").ok();
+            let calls = service.service.calls.iter().map(|called| format!("call {called}"));
+            let may = once(format!("serve {job}")).chain(calls).collect::<Vec<_>>().join(", ");
+            writeln!(text, "  {caller}: {{certificates: ['{uri}'], may: [{may}]}}").ok();
             text
         });
         format!(
@@ -191,11 +194,13 @@ fn proxy_routes(hosted: &HostedService) -> impl Iterator<Item = String> {
         Some(cookie) => format!("session_cookie: {}", json!(cookie.to_string())),
         None => format!("key: {}, new_key: {}", json!(service.key().to_string()), service.new_key),
     };
+    // Proxies of 0.1.1 refuse this field, so only a service that asks for it has it.
+    let ids = if service.idempotency_keys { ", idempotency_keys: true" } else { "" };
     let routes = routes(hosted).expect("the entrance has checked them");
     routes.into_iter().map(move |RouteMatch { host, path }| {
         let host = host.map(|it| format!("host: {}, ", json!(it.to_string()))).unwrap_or_default();
         let path = path.map(|it| format!("path: {}, ", json!(it.to_string()))).unwrap_or_default();
-        format!("  - {{{host}{path}job: {job}, {key}}}\n")
+        format!("  - {{{host}{path}job: {job}, {key}{ids}}}\n")
     })
 }
 

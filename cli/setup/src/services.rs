@@ -78,6 +78,25 @@ pub(crate) fn change(
     Ok(records)
 }
 
+/// Fails if a service may call one that the cluster lacks. That is likely a typo, and a later
+/// service of this name would get a caller that nobody has chosen.
+pub(crate) fn check_calls(services: &[HostedService]) -> Result<(), UserError> {
+    let jobs: Vec<&str> = services.iter().map(HostedService::job).collect();
+    for caller in services {
+        if let Some(unknown) = caller.service.calls.iter().find(|it| !jobs.contains(&it.as_str())) {
+            let caller = caller.job();
+            return Err(UserError::new(format!(
+                "{caller} calls {unknown}, but the cluster would have no such service"
+            ))
+            .because(format!("its services would be: {}", jobs.join(", ")))
+            .try_this(format!(
+                "set {unknown} up first, or take it out of `calls` and run setup with the file of {caller}"
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// No later service gets 0, because it would inherit the first one's user and secrets.
 fn free_number(known: &[HostedService]) -> Result<u16, UserError> {
     if known.is_empty() {

@@ -181,6 +181,7 @@ impl SetupArgs {
             }
             services.push(hosted);
         }
+        services::check_calls(&services)?;
         Ok(services)
     }
 

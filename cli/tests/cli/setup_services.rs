@@ -104,6 +104,40 @@ fn a_second_service_changes_only_the_proxys_file_and_the_access_file() {
 }
 
 #[test]
+fn a_service_may_call_those_that_its_file_names() {
+    let laptop = Laptop::new();
+    let chat = |calls: &str| format!("{CHAT}route: {{path: /chat/*}}\ncalls: [{calls}]");
+    let refusal = laptop.set_up("chat.yaml", &chat("room"), 2);
+    assert!(
+        refusal.contains("chat calls room, but") && refusal.contains("rooms, chat"),
+        "{refusal}"
+    );
+    laptop.set_up("chat.yaml", &chat("'*'"), 2);
+
+    laptop.set_up("chat.yaml", &chat("rooms"), 0);
+    let rights = laptop.file_of(HOST, "access.yaml");
+    assert!(rights.contains("may: [serve chat, call rooms]"), "{rights}");
+    assert!(rights.contains("may: [serve rooms]"), "{rights}");
+    laptop.run("access check cluster/192.0.2.1/etc/mandoline/access.yaml", 0);
+    let refusal = laptop.run("setup chat.yaml --remove-service rooms --force", 2);
+    assert!(refusal.contains("chat calls rooms, but"), "{refusal}");
+}
+
+#[test]
+fn only_the_routes_of_a_service_that_remembers_ids_repeat_writes() {
+    let laptop = Laptop::new();
+    laptop.set_up(
+        "chat.yaml",
+        &format!("{CHAT}route: {{path: /chat/*}}\nidempotency_keys: true"),
+        0,
+    );
+    let proxy = laptop.file_of(HOST, "proxy.yaml");
+    let routes: Vec<_> =
+        proxy.lines().filter(|it| it.ends_with("idempotency_keys: true}")).collect();
+    assert!(matches!(routes[..], [route] if route.contains("/chat/*")), "{proxy}");
+}
+
+#[test]
 fn a_service_that_collides_with_another_is_refused_and_changes_nothing() {
     let laptop = Laptop::new();
     let records = || ["cluster.json", "192.0.2.1/bundle.json"].map(|name| laptop.record(name));

@@ -8,9 +8,15 @@
 //! `bindings/suite` holds the libraries in other languages to the same rules.
 
 use std::cmp::Ordering;
+use std::time::Duration;
 
 use crate::model::generation::Generation;
 use crate::model::task::SessionId;
+
+/// The pause before a request with an id is repeated, once, after a response that leaves its
+/// outcome open. The usual cause is a server's crash, which its gate has noticed by then. So the
+/// gate refuses the second attempt, and the request waits for the next owner.
+pub const INCONCLUSIVE_PAUSE: Duration = Duration::from_millis(100);
 
 /// In which jobs a request may take effect twice.
 ///

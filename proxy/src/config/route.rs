@@ -75,6 +75,9 @@ pub struct RouteOptions {
     /// out. Name only writes that do no harm if they run again after other clients' writes.
     #[cfg_attr(test, schemars(with = "Vec<String>"))]
     pub idempotent_methods: Vec<Text<Method>>,
+    /// Whether the proxy may send a request with an `Idempotency-Key` again after a task may have
+    /// carried it out. The server has to remember that id together with each change.
+    pub idempotency_keys: bool,
     /// Overrides the `protocol` of the job or pool.
     pub protocol: Option<UpstreamProtocol>,
     /// Overrides `timeouts.response`. On routes to model servers the default is at least 10m.

@@ -194,6 +194,7 @@ impl ProxySettings {
             route.options.new_key = self.args.new_key.unwrap_or_default();
             route.options.idempotent_methods =
                 self.args.idempotent_methods.clone().unwrap_or_default();
+            route.options.idempotency_keys = self.args.idempotency_keys.unwrap_or_default();
             return Ok(vec![route]);
         };
         let mut configs: Vec<RouteConfig> = Vec::with_capacity(routes.len());

@@ -83,6 +83,11 @@ pub struct ProxyArgs {
     )]
     #[cfg_attr(test, schemars(with = "Option<Vec<String>>"))]
     pub idempotent_methods: Option<Vec<Text<Method>>>,
+    /// Send a request with an Idempotency-Key again after a task may have carried it out, because
+    /// the server remembers those ids; with `routes`, set it there [default: false]
+    #[arg(long, env = "MANDOLINE_IDEMPOTENCY_KEYS", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[cfg_attr(test, schemars(extend("default" = false)))]
+    pub idempotency_keys: Option<bool>,
     /// Addresses of the assigners, or of distributors [default: 127.0.0.1:7400]
     #[arg(long, env = "MANDOLINE_ASSIGNERS", value_name = "HOST:PORT,..", value_delimiter = ',')]
     #[cfg_attr(test, schemars(extend("default" = ["127.0.0.1:7400"])))]

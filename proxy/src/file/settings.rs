@@ -63,7 +63,7 @@ impl ProxyFile {
                 args, from_file;
                 listen, admin, job, key, new_key, assigners, watch_peers, watch_listen, region, gateways, cache, workers,
                 hold_wait, hold_requests, hold_bytes, zone, max_staleness, llm_alone, id, handover, cache_dir,
-                ready_listen, idempotent_methods,
+                ready_listen, idempotent_methods, idempotency_keys,
             );
             args.access.overlay(from_file.access);
             args.sections = from_file.sections;
@@ -276,6 +276,10 @@ fn check_conflicts(args: &ProxyArgs) -> Result<(), UserError> {
     if idempotent_methods.is_some() && sections.routes.is_some() {
         return Err(UserError::new("both routes and idempotent_methods are given")
             .try_this("set `idempotent_methods` in the routes whose requests may run twice"));
+    }
+    if args.idempotency_keys == Some(true) && sections.routes.is_some() {
+        return Err(UserError::new("both routes and idempotency_keys are given")
+            .try_this("set `idempotency_keys: true` in the routes whose servers remember ids"));
     }
     let single = [("job", job.is_some()), ("key", key.is_some()), ("cache", cache.is_some())];
     match (&sections.routes, single.iter().find(|(_, given)| *given)) {

@@ -18,6 +18,10 @@ enum Fault {
     ClosedAfterReuse,
     /// The task is a gate, and reports that its server has closed the connection.
     BrokenBehindGate,
+    /// The task responds that the change may not have been saved.
+    NotSaved,
+    /// The task responds so to every attempt.
+    NeverSaved,
     /// The task hangs, and the leader declares it lost.
     Lost,
     /// The task lags behind the proxy, and refuses the request.
@@ -37,12 +41,15 @@ async fn faulty_task(fault: Fault, attempts: Arc<AtomicUsize>) -> Backend {
         async move {
             let mut connection = RawConnection::new(stream);
             while connection.stream.peek(&mut [0]).await.is_ok_and(|bytes| bytes > 0) {
-                let fails =
-                    connection.head().await.contains(PATH) && attempts.fetch_add(1, SeqCst) == 0;
+                let fails = connection.head().await.contains(PATH)
+                    && (attempts.fetch_add(1, SeqCst) == 0 || fault == Fault::NeverSaved);
                 let status = match fault {
                     _ if !fails => "200 OK",
                     Fault::Closed | Fault::ClosedAfterReuse => return,
                     Fault::BrokenBehindGate => "502 Bad Gateway\r\nmandoline-broken: 1",
+                    Fault::NotSaved | Fault::NeverSaved => {
+                        "502 Bad Gateway\r\nmandoline-store-error: 1"
+                    }
                     Fault::Lost => continue,
                     Fault::Refused => "421 Misdirected Request\r\nmandoline-generation: 1.1",
                 };
@@ -108,6 +115,39 @@ async fn a_route_can_declare_further_methods_idempotent() {
         assert!(is_repeated("PUT", fault, declare).await, "{fault:?}");
     }
     assert!(!is_repeated("POST", Fault::Closed, declare).await);
+}
+
+fn trust_ids(config: &mut Setup) {
+    config.routes[0].options.idempotency_keys = true;
+}
+
+#[tokio::test]
+async fn a_route_can_repeat_the_requests_that_have_an_id() {
+    for fault in BREAKS.into_iter().chain([Fault::NotSaved]) {
+        assert!(is_repeated("POST", fault, trust_ids).await, "{fault:?}");
+        assert!(!is_repeated("POST", fault, |_| {}).await, "{fault:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_request_needs_an_id_and_its_second_inconclusive_response_reaches_the_client() {
+    for (fault, id, wanted) in [
+        (Fault::Closed, "", 1),
+        (Fault::NotSaved, "", 1),
+        (Fault::NotSaved, "idempotency-key:\r\n", 1),
+        (Fault::NeverSaved, "idempotency-key: 7\r\n", 2),
+    ] {
+        let attempts = Arc::new(AtomicUsize::new(0));
+        let owner = faulty_task(fault, Arc::clone(&attempts)).await;
+        let fixture = Fixture::with(Owners::none(), trust_ids);
+        fixture.owners.publish(exclusive_assignment(2, 1, owner.address)).await;
+
+        let request = format!("POST {PATH} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n{id}\r\n");
+        let response = fixture.talk(&request).await;
+        assert!(response.starts_with("HTTP/1.1 502"), "{response}");
+        assert_eq!(response.contains("mandoline-store-error"), fault != Fault::Closed);
+        assert_eq!(attempts.load(SeqCst), wanted, "{fault:?}, {id}");
+    }
 }
 
 #[tokio::test]

@@ -19,6 +19,9 @@ pub const BROKEN: HeaderName = HeaderName::from_static("mandoline-broken");
 /// In a 502 or 503 response: a key could not be loaded or saved. Another task would fare no better,
 /// so callers do not count it against this one.
 pub const STORE_ERROR: HeaderName = HeaderName::from_static("mandoline-store-error");
+/// In a request: an id that its client has chosen. A server that remembers the id with the
+/// request's change lets the request take effect once, however often it comes.
+pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// In a request to a gate: `Expect` is the proxy's own, so the gate answers it without the server.
 pub const OWN_EXPECT: HeaderName = HeaderName::from_static("mandoline-own-expect");
 
@@ -74,6 +77,18 @@ pub fn is_event_stream(headers: &HeaderMap) -> bool {
 /// Returns true for the response of a gate whose server broke off.
 pub fn is_broken<B>(response: &Response<B>) -> bool {
     response.status() == StatusCode::BAD_GATEWAY && response.headers().contains_key(BROKEN)
+}
+
+/// Returns true if a request has an id in [`IDEMPOTENCY_KEY`].
+pub fn has_request_id(headers: &HeaderMap) -> bool {
+    headers.get(IDEMPOTENCY_KEY).is_some_and(|id| !id.is_empty())
+}
+
+/// Returns true if a task's response does not tell its request's outcome: the change may not have
+/// been saved, the key could not be loaded, or a gate got no proper response from its server. The
+/// same request with the same id can find out.
+pub fn is_inconclusive<B>(response: &Response<B>) -> bool {
+    response.status() == StatusCode::BAD_GATEWAY || response.headers().contains_key(STORE_ERROR)
 }
 
 /// Removes the hop-by-hop fields (RFC 9110, 7.6.1) and those named in `Connection`.

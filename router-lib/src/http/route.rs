@@ -5,7 +5,8 @@
 //! none was reached. A request that broke off may have had an effect. It is sent again only if it
 //! is idempotent: by its method, or by [`Idempotent`] in its extensions. GET, HEAD and OPTIONS are
 //! idempotent in any job. PUT and DELETE are not in an exclusive job, because their second attempt
-//! could undo a write that another client has made after the first.
+//! could undo a write that another client has made after the first. With
+//! [`Routing::idempotency_keys`], any request with an `Idempotency-Key` is idempotent.
 //!
 //! Only retries of this last kind need the retry budget, since the others caused no work. An
 //! unreachable task is tried again after growing pauses. Every retry needs the body, of which the
@@ -24,13 +25,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body::Body;
+use mandoline_core::caller::retry::INCONCLUSIVE_PAUSE;
 use mandoline_core::model::generation::Generation;
 use mandoline_core::model::request_tls::RequestTls;
 use mandoline_core::model::task::{Address, SessionId};
+use tokio::time::sleep;
 use tower::{Layer, Service};
 
 use crate::clerk::{Clerk, SnapshotGuard};
 use crate::gateways::{Gateway, Gateways, Region, RegionRoute};
+use crate::http::headers::is_inconclusive;
 use crate::http::key::KeyFrom;
 use crate::http::replay::{BodyBuffer, BoxError, ReplayBody};
 use crate::http::retry_budget::RetryBudget;
@@ -42,7 +46,7 @@ use crate::snapshot::{SendReceipt, Target};
 mod error;
 mod attempt;
 
-pub(super) use crate::http::route::attempt::wait_until_gone;
+pub(crate) use crate::http::route::attempt::wait_until_gone;
 pub use crate::http::route::error::RouteError;
 
 type RouteFuture<T, E> = Pin<Box<dyn Future<Output = Result<T, E>> + Send>>;
@@ -83,6 +87,7 @@ struct RoutingConfig {
     max_staleness: Option<Duration>,
     budget: Arc<RetryBudget>,
     gateways: Option<Gateways>,
+    trusts_request_ids: bool,
 }
 
 /// The next hop of a request: a task, or a gateway of another region.
@@ -108,10 +113,15 @@ impl Routing {
 
     /// Like [`Self::new`], with another timeout for the search for a task.
     pub fn with_timeout(clerk: Clerk, key: KeyFrom, timeout: Duration) -> Self {
-        let max_staleness = None;
-        let budget = Arc::new(RetryBudget::new());
-        let gateways = None;
-        Self(Arc::new(RoutingConfig { clerk, key, timeout, max_staleness, budget, gateways }))
+        Self(Arc::new(RoutingConfig {
+            clerk,
+            key,
+            timeout,
+            max_staleness: None,
+            budget: Arc::new(RetryBudget::new()),
+            gateways: None,
+            trusts_request_ids: false,
+        }))
     }
 
     /// Fails requests with [`RouteError::TooOld`] while the assignment may be older than this.
@@ -126,6 +136,14 @@ impl Routing {
     #[must_use]
     pub fn by_gateways(self, gateways: Gateways) -> Self {
         self.with(|config| config.gateways = Some(gateways))
+    }
+
+    /// Repeats any request with an `Idempotency-Key` after its task has failed, or has responded
+    /// that the change may not have been saved. Use this only if each handler that writes
+    /// remembers that id together with its change, or a write can take effect twice.
+    #[must_use]
+    pub fn idempotency_keys(self) -> Self {
+        self.with(|config| config.trusts_request_ids = true)
     }
 
     fn with(self, change: impl FnOnce(&mut RoutingConfig)) -> Self {
@@ -163,7 +181,12 @@ impl Routing {
 
         let mut last_error = None;
         let mut failed_task = None;
+        let mut may_ask_again = routed.has_trusted_id();
+        let mut pause = None;
         loop {
+            if let Some(pause) = pause.take() {
+                sleep(pause).await;
+            }
             let target = match attempts.next().await {
                 Ok(target) => target,
                 Err(AttemptsError::NoTask(_)) if attempts.wait_for_task().await => continue,
@@ -189,21 +212,32 @@ impl Routing {
                 }
             };
 
-            let (error, may_retry) = match response {
-                Ok(response) => return Ok(response),
-                Err(SendError::Final(error)) => return Err(error),
-                Err(SendError::Refused(refusal)) => {
+            let failure = match response {
+                Ok(response) => {
+                    let is_open = may_ask_again && is_inconclusive(&response);
+                    if !(is_open && budget.withdraw() && routed.body.rewind()) {
+                        return Ok(response);
+                    }
+                    may_ask_again = false;
+                    pause = Some(INCONCLUSIVE_PAUSE);
+                    continue;
+                }
+                Err(failure) => failure,
+            };
+            let (error, may_retry) = match failure {
+                SendError::Final(error) => return Err(error),
+                SendError::Refused(refusal) => {
                     attempts.refused(refusal);
                     continue;
                 }
-                Err(SendError::Unreached(error)) => {
+                SendError::Unreached(error) => {
                     attempts.unreached();
                     (error, true)
                 }
-                Err(SendError::BrokeOff(error)) => {
+                SendError::BrokeOff(error) => {
                     (error, attempts.broke_off(is_idempotent) && budget.withdraw())
                 }
-                Err(SendError::Lost(error)) => (error, attempts.lost(is_idempotent)),
+                SendError::Lost(error) => (error, attempts.lost(is_idempotent)),
             };
             if !may_retry {
                 return Err(error);

@@ -46,6 +46,8 @@ pub(super) const GOOD: &[&str] = &[
     "{new_key: true}",
     "{routes: [{job: kv, idempotent_methods: [PUT, DELETE]}]}",
     "{idempotent_methods: [PUT]}",
+    "{routes: [{job: kv, idempotency_keys: true}]}",
+    "{idempotency_keys: true}",
     "{auth: {a: {jwt: {keys: keys.json}, from: 'cookie:s'}, b: {api_keys: partners.keys}}, routes: [{job: kv, auth: [a, b, anonymous]}]}",
     "{auth: {a: {jwt: {keys: keys.json, subject: client_id}}}}",
     "{auth: {a: {service: {url: 'grpc://127.0.0.1:9', timeout: 2s}}}}",
@@ -289,6 +291,7 @@ pub(super) const FAULTS: &[(&str, &str)] = &[
     ),
     ("job: kv\nroutes:\n  - {job: kv}\n", "both routes and job are given"),
     ("idempotent_methods: [PUT]\nroutes:\n  - {job: kv}\n", "both routes and idempotent_methods"),
+    ("idempotency_keys: true\nroutes:\n  - {job: kv}\n", "both routes and idempotency_keys"),
     ("gateways: ['us=gw:80']\n", "gateway us=gw:80 needs the region that this proxy is in"),
     (
         "access_log:\n  to: stdout\n  format: '{client} {staus}'\n",

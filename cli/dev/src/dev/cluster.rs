@@ -33,7 +33,12 @@ impl DevCluster {
         wait_for(plane.newest.served_by(args.tasks.into()), "some slices have no task yet").await?;
         // The sample is a cache, so a key that still moved would lose the user's first value.
         plane.until_keys_are_spread().await;
-        let route = DevRoute { key: KeyFrom::path(1), new_key: false, session_cookie: None };
+        let route = DevRoute {
+            key: KeyFrom::path(1),
+            new_key: false,
+            idempotency_keys: false,
+            session_cookie: None,
+        };
         let proxy = DevProxy::start(&plane, route).await?;
         Ok(Self { tasks, proxy, plane })
     }

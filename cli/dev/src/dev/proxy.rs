@@ -25,6 +25,7 @@ use crate::dev::first_attempts::FirstAttemptCounter;
 pub(crate) struct DevRoute {
     pub(crate) key: KeyFrom,
     pub(crate) new_key: bool,
+    pub(crate) idempotency_keys: bool,
     pub(crate) session_cookie: Option<SessionCookie>,
 }
 
@@ -66,6 +67,7 @@ impl DevProxy {
         };
         let mut config = ProxyConfig::new(*listen, route.key, job.clone());
         config.routes[0].options.new_key = route.new_key;
+        config.routes[0].options.idempotency_keys = route.idempotency_keys;
         config.routes[0].options.session_cookie = route.session_cookie;
         let proxy = Proxy::start(config, services, &CancellationToken::new());
         let proxy = proxy.map_err(not_started)?;

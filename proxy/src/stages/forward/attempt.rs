@@ -12,13 +12,14 @@ use std::time::Duration;
 use http::header::HeaderValue;
 use http::{Response, StatusCode, Version};
 use mandoline::gateways::Region;
-use mandoline::http::headers::{hops, is_broken};
+use mandoline::http::headers::{hops, is_broken, is_inconclusive};
 use mandoline::http::verdict::{answer_kind, verdict};
 use mandoline::{RequestCounter, Verdict};
+use mandoline_core::caller::retry::INCONCLUSIVE_PAUSE;
 use mandoline_core::model::answers::{self, AnswerKind};
 use mandoline_upstream::dial::{ConnectError, HttpVersion};
 use mandoline_upstream::llm::first_token::has_no_token;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
 use crate::messages::interim_relay::{InterimPeer, InterimRelay};
@@ -117,6 +118,11 @@ pub(crate) async fn exchange(
                 if let Some(kind) = kind {
                     record_response(forwarded, target, began, kind);
                 }
+                if should_ask_again(forwarded, &response) {
+                    worker.pool.give_back_unread(response.into_body(), checkout);
+                    Box::pin(sleep(INCONCLUSIVE_PAUSE)).await;
+                    continue;
+                }
                 checkout.until = forwarded.deadline;
                 return message::accept(response, checkout, forwarded.upgrade());
             }
@@ -159,6 +165,15 @@ pub(crate) async fn exchange(
             }
         }
     }
+}
+
+/// Returns true, once, if a request with an id has got a response that leaves its outcome open. A
+/// second such response goes to the client, because it names the cause.
+fn should_ask_again(forwarded: &ForwardedRequest<'_>, response: &Response<ResponseBody>) -> bool {
+    forwarded.has_trusted_id()
+        && is_inconclusive(response)
+        && forwarded.body.is_replayable()
+        && !forwarded.has_asked_again.replace(true)
 }
 
 /// Removes the task's reports of load and cost from a response, and records them. Returns how the

@@ -8,7 +8,8 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Response, StatusCode, Version};
 use mandoline::http::headers::{
-    COST, GENERATION, HOPS, LOAD, ROUTED, SPILL, has_rare, remove_rare, strip_hop_by_hop,
+    COST, GENERATION, HOPS, LOAD, ROUTED, SPILL, has_rare, has_request_id, remove_rare,
+    strip_hop_by_hop,
 };
 use mandoline::http::rejection::Rejection;
 use mandoline::slicelet::COST_MAX_UNITS;
@@ -57,6 +58,8 @@ pub(crate) struct ForwardedRequest<'a> {
     pub(crate) turn: Cell<Option<TaskTurn>>,
     /// True once a connection has broken while it carried the request.
     pub(crate) has_broken: Cell<bool>,
+    /// True once the request was repeated after a response that left its outcome open.
+    pub(crate) has_asked_again: Cell<bool>,
 }
 
 impl ForwardedRequest<'_> {
@@ -68,7 +71,8 @@ impl ForwardedRequest<'_> {
     /// Returns true if the request may be sent again although `target` may have carried it out.
     pub(crate) fn is_idempotent(&self, target: &RequestTarget) -> bool {
         let method = &self.head.method;
-        let idempotence = if self.admitted.route.options().declares_idempotent(method) {
+        let is_declared = self.admitted.route.options().declares_idempotent(method);
+        let idempotence = if is_declared || self.has_trusted_id() {
             Idempotence::Always
         } else if self.is_inference {
             // A model server has only a cache, but an exclusive task may keep the conversation.
@@ -77,6 +81,11 @@ impl ForwardedRequest<'_> {
             Idempotence::of_method(method.as_str())
         };
         idempotence.holds(target.is_exclusive)
+    }
+
+    /// Returns true if the request has an id, and its route says that the tasks remember ids.
+    pub(crate) fn has_trusted_id(&self) -> bool {
+        self.admitted.route.options().idempotency_keys && has_request_id(&self.head.headers)
     }
 
     /// Returns the protocol that the connection is to be switched to, if any.

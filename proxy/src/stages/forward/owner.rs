@@ -249,6 +249,7 @@ pub(crate) async fn forward(
         deadline: deadline(exchange, options, is_grpc.then_some(&head.headers)),
         turn: Cell::new(turn),
         has_broken: Cell::new(false),
+        has_asked_again: Cell::new(false),
     };
 
     let held = HeldRequest { head, body, presence, totals: waits, expects_continue };

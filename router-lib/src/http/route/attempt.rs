@@ -25,7 +25,7 @@ use crate::clerk::Clerk;
 use crate::gateways::Region;
 use crate::http::connect::DemandsTls;
 use crate::http::grpc_timeout;
-use crate::http::headers::{HOPS, LOAD, SPILL, hops, is_broken};
+use crate::http::headers::{HOPS, LOAD, SPILL, has_request_id, hops, is_broken};
 use crate::http::http2::NotConnected;
 use crate::http::rejection::Rejection;
 use crate::http::replay::{BodyBuffer, BoxError, ReplayBody};
@@ -221,10 +221,15 @@ where
     /// Returns in which jobs the request may take effect twice.
     pub(super) fn idempotence(&self) -> Idempotence {
         let Parts { method, extensions, .. } = &self.head;
-        match extensions.get::<Idempotent>() {
-            Some(Idempotent) => Idempotence::Always,
-            None => Idempotence::of_method(method.as_str()),
+        if extensions.get::<Idempotent>().is_some() || self.has_trusted_id() {
+            return Idempotence::Always;
         }
+        Idempotence::of_method(method.as_str())
+    }
+
+    /// Returns true if the request has an id, and the user has said that the tasks remember ids.
+    pub(super) fn has_trusted_id(&self) -> bool {
+        self.routing.0.trusts_request_ids && has_request_id(&self.head.headers)
     }
 
     /// Classifies an error. It is final if the body cannot be rewound.
@@ -247,7 +252,7 @@ where
 const LIVENESS_CHECK_AFTER: Duration = Duration::from_millis(100);
 
 /// Waits until a task is no longer part of the job: it has left, or the leader declared it lost.
-pub(in crate::http) async fn wait_until_gone(clerk: &Clerk, to: &ToTask) {
+pub(crate) async fn wait_until_gone(clerk: &Clerk, to: &ToTask) {
     sleep(LIVENESS_CHECK_AFTER).await;
     let mut changes = clerk.changes();
     loop {

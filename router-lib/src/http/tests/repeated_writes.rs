@@ -17,9 +17,9 @@ use tower::{Layer, ServiceExt, service_fn};
 
 use super::kit::{Fleet, TEST_TIMEOUT};
 use crate::http::backhaul::BackhaulLayer;
-use crate::http::headers::BROKEN;
+use crate::http::headers::{BROKEN, STORE_ERROR};
 use crate::http::key::KeyFrom;
-use crate::http::route::{Idempotent, RouteLayer, ToTask};
+use crate::http::route::{Idempotent, RouteLayer, Routing, ToTask};
 
 type Outcome = Result<Response<Empty<Bytes>>, &'static str>;
 
@@ -28,6 +28,9 @@ enum Caller {
     Layer,
     Channel,
     Backhaul,
+    /// A layer with [`Routing::idempotency_keys`].
+    TrustingLayer,
+    TrustingBackhaul,
 }
 
 fn close_connection() -> Outcome {
@@ -37,6 +40,12 @@ fn close_connection() -> Outcome {
 /// The response of a gate whose server has closed the connection.
 fn report_break() -> Outcome {
     let response = Response::builder().status(StatusCode::BAD_GATEWAY).header(BROKEN, "1");
+    Ok(response.body(Empty::new()).unwrap())
+}
+
+/// The response of a task that cannot tell whether it has saved the change.
+fn report_unsaved() -> Outcome {
+    let response = Response::builder().status(StatusCode::BAD_GATEWAY).header(STORE_ERROR, "1");
     Ok(response.body(Empty::new()).unwrap())
 }
 
@@ -52,20 +61,23 @@ async fn runs(mut fleet: Fleet, caller: Caller, fail: fn() -> Outcome, request: 
     let clerk = fleet.clerk.clone();
     let key = KeyFrom::path(1);
     let request = request.uri("/kv/a").body(tonic::body::Body::empty()).unwrap();
+    let routing = Routing::new(clerk.clone(), key.clone());
+    let is_trusting = matches!(caller, Caller::TrustingLayer | Caller::TrustingBackhaul);
+    let routing = if is_trusting { routing.idempotency_keys() } else { routing };
     let send = async {
         match caller {
-            Caller::Layer => {
+            Caller::Layer | Caller::TrustingLayer => {
                 let client = Client::builder(TokioExecutor::new()).build_http();
-                let client = RouteLayer::new(clerk, key).layer(client);
+                let client = RouteLayer::from(routing).layer(client);
                 client.oneshot(request).await.ok().map(|response| response.status())
             }
             Caller::Channel => {
                 clerk.channel(key).oneshot(request).await.ok().map(|response| response.status())
             }
-            Caller::Backhaul => {
+            Caller::Backhaul | Caller::TrustingBackhaul => {
                 let slicelet = Arc::clone(&fleet.tasks[1].slicelet);
                 let no_owner = service_fn(|_| std::future::ready(close_connection()));
-                let service = BackhaulLayer::new("t2", slicelet, clerk, key).layer(no_owner);
+                let service = BackhaulLayer::routed("t2", slicelet, routing).layer(no_owner);
                 Some(service.oneshot(request).await.unwrap().status())
             }
         }
@@ -101,6 +113,20 @@ async fn after_a_break_an_exclusive_job_gets_only_reads_and_marked_requests_agai
                 let found = [run(Fleet::exclusive(2).await).await, run(Fleet::of(2).await).await];
                 assert_eq!(found, wanted, "{caller:?}: {method}, marked: {is_marked}");
             }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_caller_can_repeat_the_requests_that_have_an_id() {
+    for fail in [close_connection, report_break, report_unsaved] {
+        for (caller, post, wanted) in [
+            (Caller::TrustingLayer, request("POST", false), 2),
+            (Caller::TrustingBackhaul, request("POST", false), 2),
+            (Caller::TrustingLayer, Request::builder().method("POST"), 1),
+            (Caller::Layer, request("POST", false), 1),
+        ] {
+            assert_eq!(runs(Fleet::exclusive(2).await, caller, fail, post).await, wanted);
         }
     }
 }

@@ -64,6 +64,10 @@ pub(crate) struct OwnServerArgs {
     /// Give each request that has no key a random one, in the header Mandoline-New-Key
     #[arg(long, requires = "own_server")]
     new_key: bool,
+    /// Let the proxy repeat a request with an Idempotency-Key after a crash, because your server
+    /// remembers those ids
+    #[arg(long, requires = "own_server")]
+    idempotency_keys: bool,
     /// Keep moving all keys between the servers, to test whether their state survives a move
     #[arg(long, requires = "own_server")]
     pub(super) shuffle: bool,
@@ -91,7 +95,9 @@ impl OwnServerArgs {
             (None, None, None) => return Ok(None),
         };
         let new_key = self.new_key || service.is_some_and(|it| it.new_key);
-        Ok(Some(DevRoute { key, new_key, session_cookie }))
+        let idempotency_keys =
+            self.idempotency_keys || service.is_some_and(|it| it.idempotency_keys);
+        Ok(Some(DevRoute { key, new_key, idempotency_keys, session_cookie }))
     }
 
     fn gated_launch(
@@ -200,8 +206,8 @@ impl OwnServer {
         kind.check_job(spec.consistency)?;
         let store_file = || flags.store.clone().unwrap_or_else(|| DEFAULT_FILE.into());
         let store = (kind.store_use() != StoreUse::No).then(store_file);
-        if route.is_none() && (flags.new_key || args.listen.is_some()) {
-            return Err(UserError::new("--listen and --new-key need --key")
+        if route.is_none() && (flags.new_key || flags.idempotency_keys || args.listen.is_some()) {
+            return Err(UserError::new("--listen, --new-key and --idempotency-keys need --key")
                 .because("they are options of the proxy, which runs only if it can find the key")
                 .try_this("add the key that your program uses, such as --key path:1"));
         }
