@@ -7,14 +7,14 @@
 //! together and load its state. If that were load, the move would cause the next move.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use mandoline_core::model::assignment::Assignment;
-use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::key_hash::{KeyText, SliceKey};
 use mandoline_core::model::sockets::{SOCKET_COUNTS_MAX, SocketCount, has_moved, session_at};
 use mandoline_core::model::task::{SessionId, Task};
 use mandoline_plumbing::lock::lock;
@@ -45,6 +45,7 @@ pub struct OpenSocket {
 
 struct SocketState {
     key: SliceKey,
+    text: OnceLock<KeyText>,
     /// The task at the other end, if the socket is a caller's.
     task: Option<Arc<Task>>,
     closes_on_move: bool,
@@ -57,6 +58,13 @@ struct SocketState {
 }
 
 impl OpenSocket {
+    /// Records the key's text, so that `mandoline hot` can show it while a task has this socket.
+    pub fn name(&self, text: &[u8]) {
+        if let Some(text) = KeyText::unless_drawn(text) {
+            self.state.text.get_or_init(|| text);
+        }
+    }
+
     /// Counts traffic in either direction.
     pub fn count_traffic(&self, messages: u64, bytes: u64) {
         let SocketState { opened, early_traffic, traffic, .. } = &*self.state;
@@ -122,6 +130,7 @@ impl SocketTable {
     ) -> OpenSocket {
         let state = Arc::new(SocketState {
             key,
+            text: OnceLock::new(),
             task,
             closes_on_move,
             opened: Instant::now(),
@@ -157,6 +166,27 @@ impl SocketTable {
             *loads.entry(entry.state.key).or_default() += entry.take_load(now);
         }
         loads
+    }
+
+    /// Adds the texts that open sockets have for these keys, and sorts all texts by their keys.
+    /// Sampling would rarely find them, because a socket is only one request.
+    pub(crate) fn add_texts(
+        &self,
+        keys: impl Iterator<Item = SliceKey>,
+        texts: &mut Vec<(SliceKey, KeyText)>,
+    ) {
+        let mut unnamed: BTreeSet<SliceKey> = keys.collect();
+        for (key, _) in &*texts {
+            unnamed.remove(key);
+        }
+        for SocketEntry { state, .. } in lock(&self.0).open.values() {
+            if let Some(text) = state.text.get()
+                && unnamed.remove(&state.key)
+            {
+                texts.push((state.key, text.clone()));
+            }
+        }
+        texts.sort_by_key(|(key, _)| *key);
     }
 
     /// Counts the sockets for a report. `own` is the session of a task that reports.

@@ -57,6 +57,8 @@ pub(super) struct Admission {
     pub(super) key: SliceKey,
     /// The key's bytes. A grouped key has none.
     pub(super) key_bytes: Option<Bytes>,
+    /// Whether `mandoline hot` may show those bytes.
+    pub(super) is_key_public: bool,
     /// The key that a proxy has drawn, if the request has none of its own.
     pub(super) new_key: Option<NewKey>,
     pub(super) new_session: Option<NewSession>,
@@ -115,6 +117,10 @@ impl Admission {
             remove_rare(response.headers_mut(), &MARK);
             return Ok(response);
         };
+        // A digest would miss a write that a later one has undone.
+        if is_write {
+            key_use.renew();
+        }
         let Err(why) = copy.mark.check_response(&response, is_write) else {
             response.headers_mut().remove(MARK);
             return Ok(response);
@@ -328,10 +334,8 @@ impl AdmissionRules {
             self.live_keys.and_then(|it| it.note_request(&permit.slicelet, hash, &head.headers));
 
         // Other parts of a request often hold secrets.
-        if self.key.is_public()
-            && key.drawn.is_none()
-            && let Some(text) = &key.bytes
-        {
+        let is_key_public = self.key.is_public() && key.drawn.is_none();
+        if is_key_public && let Some(text) = &key.bytes {
             permit.slicelet.name_at(hash, text);
             permit.guard.name(text);
         }
@@ -342,6 +346,7 @@ impl AdmissionRules {
         Ok(Admission {
             key: hash,
             key_bytes: key.bytes.clone(),
+            is_key_public,
             new_key: key.drawn.clone(),
             new_session,
             is_exclusive: permit.slicelet.assignment().is_exclusive(),

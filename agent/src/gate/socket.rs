@@ -71,6 +71,9 @@ pub(super) async fn carry_socket(caller: OnUpgrade, server: OnUpgrade, admission
     let key = admission.key;
     let state = Arc::clone(&admission.state);
     let socket = admission.permit.slicelet.open_socket(key);
+    if let Some(text) = admission.key_bytes.as_ref().filter(|_| admission.is_key_public) {
+        socket.name(text);
+    }
     let mut noted_at = Instant::now();
     let count = |TunnelTraffic { up, down, messages }| {
         socket.count_traffic(messages, up + down);

@@ -89,8 +89,9 @@ impl ReportPeriod {
         let mut hot = sample.hot_keys(window);
         hot.retain(|hot| hot.is_group || view.owns(hot.key));
         hot.retain(|hot| report.load_around(hot.slice()).is_some());
-        report.texts =
-            view.hot.key_texts.of(hot.iter().filter(|hot| !hot.is_group).map(|hot| hot.key));
+        let keys = hot.iter().filter(|hot| !hot.is_group).map(|hot| hot.key);
+        report.texts = view.hot.key_texts.of(keys.clone());
+        owned.sockets.add_texts(keys, &mut report.texts);
         report.hot = hot;
 
         // A hot key can appear to have more load than its slice, because its load is estimated from
@@ -196,6 +197,25 @@ mod tests {
     use super::*;
     use crate::owned_slices::SlicesCallback;
     use crate::owned_slices::tests::{assignment, number, owned, slice};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_hot_key_has_the_text_of_its_socket() {
+        let (owned, _) = owned();
+        owned.install(Some(SessionId(1)), assignment(2, &[(0, 1, 2)]), |_| ());
+        let mut window = ReportPeriod::begin(&owned, Instant::now());
+        let sockets = [1, 1, 2].map(|key| owned.sockets.open(SliceKey(key), None, true, |_| ()));
+        sockets[0].name(b"room");
+        sockets[1].name(b"room");
+        tokio::time::advance(Duration::from_secs(5)).await;
+        for socket in &sockets {
+            socket.count_traffic(1_000, 0);
+        }
+
+        let report = window.close(&owned, Instant::now()).unwrap();
+        assert_eq!((report.check(), report.hot.len()), (Ok(()), 2));
+        let room = mandoline_core::model::key_hash::KeyText::new(b"room");
+        assert_eq!(report.texts, [(SliceKey(1), room)]);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn counts_survive_a_change_and_are_reported_once() {
