@@ -1,29 +1,29 @@
-//! The command `store`. This file has the subcommands for a job's binding, and for one key.
+//! The command `store`. This file has the subcommands for a job's binding.
 
 mod lines;
 mod shown_state;
+mod edited_state;
+mod key_choice;
+mod one_key;
 mod reading;
 mod rewriting;
 
-use std::io::Write as _;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use clap::Subcommand;
-use mandoline::key_engine::{Stamp, Store as _};
+use mandoline::key_engine::Store as _;
 use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
-use mandoline_config_values::text::one_line;
 use mandoline_core::model::database_identity::DatabaseIdentity;
 use mandoline_core::model::generation::Generation;
-use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::name::JobName;
 use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
-use mandoline_store::{BindOutcome, DELETION_TIMEOUT, Database, Error, TakeOver, url_from_env};
+use mandoline_store::{BindOutcome, Database, Error, TakeOver, url_from_env};
 use serde_json::json;
-use tokio::time::{Instant, sleep};
 
 use crate::admin_commands::AdminArgs;
+use crate::store_commands::key_choice::KeyArgs;
+use crate::store_commands::one_key::PutArgs;
 use crate::store_commands::reading::ListArgs;
 use crate::store_commands::rewriting::ImportArgs;
 use crate::store_upgrade::upgrade;
@@ -100,16 +100,23 @@ pub(crate) enum StoreCommand {
     ///
     /// Example: mandoline store show carts user-17
     Show {
-        /// The job's name
-        job: JobName,
-        /// The key, as the application writes it, or `@` and its hash, as alarms and logs print it
-        key: String,
+        #[command(flatten)]
+        key: KeyArgs,
         /// Print the bytes unchanged, for example to redirect them to a file
         #[arg(long)]
         raw: bool,
         #[command(flatten)]
         ask: AdminArgs,
     },
+    /// Replaces the saved state of a key, from a file or standard input
+    ///
+    /// Give the state in the form in which `store show` prints it. This is safe while the job runs:
+    /// the key's owner evicts its copy, and saves the new state without reading the old one.
+    /// Requests in flight for the key fail, and its sockets close. The command takes a second or
+    /// two, and needs the environment variable MANDOLINE_STORE.
+    ///
+    /// Example: mandoline store put carts user-17 cart.json
+    Put(PutArgs),
     /// Deletes the saved state of a key; exits with 1 if it has none
     ///
     /// This is safe while the job runs. The key's owner evicts its copy, and deletes the saved
@@ -118,10 +125,8 @@ pub(crate) enum StoreCommand {
     ///
     /// Example: mandoline store delete carts user-17
     Delete {
-        /// The job's name
-        job: JobName,
-        /// The key, as the application writes it, or `@` and its hash, as alarms and logs print it
-        key: String,
+        #[command(flatten)]
+        key: KeyArgs,
         #[command(flatten)]
         ask: AdminArgs,
     },
@@ -171,8 +176,9 @@ pub(crate) async fn run(command: StoreCommand) -> Result<ExitCode, UserError> {
         StoreCommand::Upgrade { ignore_unknown_jobs, ask } => {
             upgrade(&url()?, ignore_unknown_jobs, &ask).await
         }
-        StoreCommand::Show { job, key, raw, ask } => show(&url()?, &job, &key, raw, &ask).await,
-        StoreCommand::Delete { job, key, ask } => delete(&url()?, &job, &key, &ask).await,
+        StoreCommand::Show { key, raw, ask } => one_key::show(&url()?, &key, raw, &ask).await,
+        StoreCommand::Put(args) => one_key::put(&url()?, &args).await,
+        StoreCommand::Delete { key, ask } => one_key::delete(&url()?, &key, &ask).await,
         StoreCommand::List(args) => reading::list(&url()?, &args).await,
         StoreCommand::Export { job } => reading::export(&url()?, &job).await,
         StoreCommand::Import(args) => rewriting::import(&url()?, &args).await,
@@ -287,98 +293,6 @@ async fn set_store(
     client.change(request, "mandoline changes", AdminStub::set_job_store).await.map(drop)
 }
 
-async fn show(
-    url: &str,
-    job: &JobName,
-    key: &str,
-    is_raw: bool,
-    ask: &AdminArgs,
-) -> Result<ExitCode, UserError> {
-    let database = Database::open(url).await.map_err(UserError::new)?;
-    let key = &resolve(&database, job, key).await?;
-    let Some(state) = database.state(job, key).await.map_err(UserError::new)? else {
-        return Ok(no_state(job, key));
-    };
-    if is_raw {
-        let written = std::io::stdout().write_all(&state).and_then(|()| std::io::stdout().flush());
-        written.map_err(|error| UserError::new("cannot write the state").because(error))?;
-        return Ok(ExitCode::SUCCESS);
-    }
-
-    let json = json!({
-        "job": job.as_str(),
-        "key": key,
-        "bytes": state.len(),
-        "text": str::from_utf8(&state).ok(),
-        "value": shown_state::as_json(&state),
-    });
-    ask.output.print(&json, format!("{}\n", shown_state::as_text(&state)));
-    Ok(ExitCode::SUCCESS)
-}
-
-async fn delete(
-    url: &str,
-    job: &JobName,
-    key: &str,
-    ask: &AdminArgs,
-) -> Result<ExitCode, UserError> {
-    let Some((client, status)) = ask.find_job(job).await? else { return Ok(ExitCode::from(1)) };
-    let generation = generation_of(&status)?;
-    let database =
-        Database::open_recorded(url, recorded_database(&status)).await.map_err(UserError::new)?;
-    database.check_binding(job, generation.incarnation).await.map_err(UserError::new)?;
-    let key = &resolve(&database, job, key).await?;
-    match database.state(job, key).await {
-        Ok(Some(_)) | Err(Error::DamagedRow(..)) => {}
-        Ok(None) => return Ok(no_state(job, key)),
-        Err(error) => return Err(UserError::new(error)),
-    }
-
-    database.request_deletion(job, key).await.map_err(UserError::new)?;
-    if status.tasks.is_empty() && !status.stale {
-        // This stamp is above those of all former owners, and below those of all later ones.
-        let stamp = Stamp { token: generation, count: u64::MAX };
-        database.delete(job, key.as_bytes(), stamp).await.map_err(UserError::new)?;
-    }
-    let began = Instant::now();
-    while database.is_deletion_pending(job, key).await.map_err(UserError::new)? {
-        let is_overdue = began.elapsed() >= DELETION_TIMEOUT;
-        if is_overdue && database.withdraw_deletion(job, key).await.map_err(UserError::new)? {
-            return Err(UserError::new("the key's state was not deleted")
-                .because(format!("its owner has not done so within {DELETION_TIMEOUT:?}"))
-                .try_this(format!("check the owner and its store: mandoline explain {job} KEY")));
-        }
-        // An owner without keys does not poll. A new leader has to hear this too, and under one of
-        // 0.1.1, which lacks the call, no task sleeps.
-        drop(
-            client.ask(pb::WakeTasksRequest { job: job.to_string() }, AdminStub::wake_tasks).await,
-        );
-        sleep(POLL_EVERY).await;
-    }
-    let json = json!({ "job": job.as_str(), "key": key, "result": "deleted" });
-    ask.output.print(&json, format!("deleted the state of {}\n", one_line(key)));
-    Ok(ExitCode::SUCCESS)
-}
-
-/// Returns the key that an argument names. A key may look like a hash, and then it goes first.
-async fn resolve(database: &Database, job: &JobName, argument: &str) -> Result<String, UserError> {
-    let hash = argument.strip_prefix('@').filter(|digits| digits.len() == HASH_DIGITS);
-    let hash = hash.and_then(|digits| digits.parse::<SliceKey>().ok());
-    let found = match hash {
-        Some(hash) if database.state(job, argument).await == Ok(None) => {
-            database.key_with_hash(job, hash).await.map_err(UserError::new)?
-        }
-        _ => None,
-    };
-    Ok(found.unwrap_or_else(|| argument.to_owned()))
-}
-
-fn no_state(job: &JobName, key: &str) -> ExitCode {
-    eprintln!("job {job} has no saved state for the key {}", one_line(key));
-    eprintln!("  try: check the job's name with `mandoline job list`; `dev` calls its job app");
-    ExitCode::from(1)
-}
-
 fn recorded_database(status: &pb::JobStatus) -> Option<DatabaseIdentity> {
     status.database?.try_into().ok()
 }
@@ -388,8 +302,3 @@ fn generation_of(status: &pb::JobStatus) -> Result<Generation, UserError> {
         status.generation.ok_or_else(|| UserError::new("the job has no generation"))?;
     Ok(Generation { incarnation: generation.incarnation, number: generation.number })
 }
-
-/// An owner looks for requests once a second.
-const POLL_EVERY: Duration = Duration::from_millis(250);
-/// Alarms and logs print all digits of a hash.
-const HASH_DIGITS: usize = 16;

@@ -87,8 +87,8 @@ async fn a_save_sets_keeps_or_clears_the_alarm_of_its_row(place: &Place) {
     }
 
     database.save(&job, b"0000", Row { alarm: at, ..row(stamp(3, 1), "state") }).await.unwrap();
-    database.request_deletion(&job, "0000").await.unwrap();
-    database.delete(&job, b"0000", stamp(3, 2)).await.unwrap();
+    database.request_change(&job, "0000", b"").await.unwrap();
+    database.carry_out(&job, b"0000", stamp(3, 2), None).await.unwrap();
     assert_eq!(place.number(ROWS_WITH_ALARMS), 0);
 }
 
@@ -97,7 +97,7 @@ async fn alarms_are_refused_until_the_tables_are_upgraded(place: &Place) {
     let database = Database::open(&place.url()).await.unwrap();
     let map = Keyed::<Timer>::builder(Slicelet::builder("kv", "a", "127.0.0.1:9000"));
     let started = map.store(database.clone()).alarm(|it| it.due, ring).start();
-    assert!(matches!(started, Err(StartError::StoreWithoutAlarms)));
+    assert!(matches!(started, Err(StartError::OldStore)));
     let due = Row { alarm: RowAlarm::At(WallTime::ZERO), ..row(stamp(3, 1), "state") };
     assert!(
         database.save(&job(), b"ann", due.clone()).await.unwrap_err().contains("store upgrade")

@@ -1,7 +1,7 @@
 //! All keys of a job are listed, read, written and dropped, a page at a time.
 
 use mandoline::key_engine::{ListedAlarm, Store as _, WallTime};
-use mandoline_store::{Database, Error, SavedKey, TakeOver};
+use mandoline_store::{Database, Error, NamedKey, SavedKey, TakeOver};
 
 use crate::kit::{INCARNATION, Place, bound, job, stamp, with_both_databases};
 use crate::packing::chat;
@@ -10,12 +10,13 @@ use crate::statements::row;
 with_both_databases!(
     keys_are_read_as_they_were_put_and_a_drop_spares_other_jobs,
     a_lock_keeps_tasks_out_until_some_command_has_ended,
+    keys_are_found_by_their_kinds_and_texts,
     tables_of_both_formats_are_read_and_a_damaged_row_hides_no_other,
 );
 
 fn saved(key: &str, state: impl Into<Vec<u8>>, alarm: Option<u64>) -> SavedKey {
     let alarm = alarm.map(WallTime::from_millis);
-    SavedKey { key: key.to_owned(), state: state.into().into(), alarm }
+    SavedKey { key: NamedKey::new(key), state: state.into().into(), alarm }
 }
 
 async fn read(database: &Database, prefix: &str) -> Vec<Result<SavedKey, Error>> {
@@ -69,6 +70,36 @@ async fn keys_are_read_as_they_were_put_and_a_drop_spares_other_jobs(place: &Pla
         assert_eq!(locked.drop_some(stamp(2, u64::MAX)).await, Ok(dropped));
     }
     assert_eq!(place.number("SELECT count(*) FROM mandoline_state"), 1);
+}
+
+async fn keys_are_found_by_their_kinds_and_texts(place: &Place) {
+    let (database, job) = (bound(&place.url()).await, job());
+    let key = |kind: &str, text| NamedKey { kind: kind.parse().ok(), ..NamedKey::new(text) };
+    let texts = ["al", "ann", "anna", "bob"];
+    let all: Vec<_> =
+        ["", "ab", "a"].iter().flat_map(|it| texts.map(|text| key(it, text))).collect();
+    let rows = all.iter().cloned().chain([key("z", "zoe")]);
+    let rows: Vec<_> = rows.map(|key| SavedKey { key, ..saved("", "x", None) }).collect();
+    let locked = database.lock(&job, INCARNATION).await.unwrap();
+    locked.put(stamp(1, 1), &rows).await.unwrap();
+    locked.unlock().await.unwrap();
+
+    for prefix in ["", "an", "bob", "c", "z"] {
+        let wanted = rows.iter().filter(|it| it.key.text.starts_with(prefix));
+        let all_kinds: Vec<_> = wanted.clone().cloned().map(Ok).collect();
+        assert_eq!(read(&database, prefix).await, all_kinds, "{prefix}");
+        for kind in [None, "a".parse().ok(), "ab".parse().ok(), "b".parse().ok()] {
+            let mut pages = database.keys(&job, prefix).await.unwrap().of_kind(kind.clone());
+            let page = pages.next().await.unwrap().unwrap_or_default();
+            let wanted = wanted.clone().map(|it| &it.key).filter(|it| it.kind == kind);
+            assert!(page.iter().map(|it| &it.key).eq(wanted), "{prefix} {kind:?}: {page:?}");
+            assert_eq!(pages.next().await, Ok(None));
+        }
+    }
+    let anns = ["", "ab", "a"].map(|kind| key(kind, "ann"));
+    assert_eq!(database.keys_with_text(&job, "ann").await.unwrap(), anns);
+    let zoe = key("z", "zoe");
+    assert_eq!(database.key_with_hash(&job, zoe.hash).await, Ok(Some(zoe)));
 }
 
 async fn a_lock_keeps_tasks_out_until_some_command_has_ended(place: &Place) {

@@ -267,7 +267,13 @@ impl Store for Link {
         self.database()?.delete_empty_rows(job).await
     }
 
-    async fn delete(&self, job: &JobName, key: &[u8], stamp: Stamp) -> Result<(), String> {
-        self.database()?.delete(job, key, stamp).await
+    async fn carry_out(
+        &self,
+        job: &JobName,
+        key: &[u8],
+        stamp: Stamp,
+        alarm: Option<WallTime>,
+    ) -> Result<(), String> {
+        self.database()?.carry_out(job, key, stamp, alarm).await
     }
 }

@@ -146,8 +146,8 @@ async fn a_damaged_row_is_an_error_for_its_key_alone_and_can_be_deleted(place: &
         assert!(other.is_ok() && owner.reader.state(&job, "key").await == Err(damaged.clone()));
     }
 
-    owner.reader.request_deletion(&job(), "key").await.unwrap();
-    owner.reader.delete(&job(), b"key", stamp(1, owner.count)).await.unwrap();
+    owner.reader.request_change(&job(), "key", b"").await.unwrap();
+    owner.reader.carry_out(&job(), b"key", stamp(1, owner.count), None).await.unwrap();
     assert_eq!(owner.load().await, Ok(Some(row(stamp(1, owner.count), ""))));
     owner.save(&chat(1_003)).await;
 }

@@ -24,7 +24,7 @@ async fn no_other_role_gets_the_tables_and_a_second_service_has_its_own() {
         ALTER DEFAULT PRIVILEGES FOR ROLE {USER} GRANT ALL ON TABLES TO anon, PUBLIC"
     ));
     let first = bound(&url_of(server.port())).await;
-    first.request_deletion(&job(), "ann").await.unwrap();
+    first.request_change(&job(), "ann", b"").await.unwrap();
     let open = "SELECT count(*) FROM pg_class
         WHERE relname LIKE 'mandoline%' AND has_table_privilege('anon', oid, 'SELECT')";
     assert_eq!(server.run(open), "0");
@@ -36,8 +36,8 @@ async fn no_other_role_gets_the_tables_and_a_second_service_has_its_own() {
     server.run("CREATE SCHEMA AUTHORIZATION second");
     let second = bound(&url).await;
     assert_ne!(second.id(), first.id());
-    assert_eq!(second.is_deletion_pending(&job(), "ann").await, Ok(false));
-    second.request_deletion(&job(), "ann").await.unwrap();
+    assert_eq!(second.is_change_pending(&job(), "ann").await, Ok(false));
+    second.request_change(&job(), "ann", b"").await.unwrap();
     check_stamps(&second).await;
 }
 

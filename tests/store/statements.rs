@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mandoline::SliceKey;
-use mandoline::key_engine::{Row, RowAlarm, STORED_KEY_MAX_BYTES, Stamp, Store as _};
-use mandoline_store::{BindOutcome, Database, Error, TakeOver};
+use mandoline::key_engine::{Row, RowAlarm, STORED_KEY_MAX_BYTES, Stamp, Store as _, WallTime};
+use mandoline_store::{BindOutcome, Database, Error, NamedKey, TakeOver};
 use tokio::time::timeout;
 
 use crate::kit::{Place, bound, job, stamp, with_both_databases};
@@ -17,6 +17,7 @@ with_both_databases!(
     a_job_belongs_to_one_cluster,
     only_old_empty_rows_are_deleted,
     a_deletion_needs_a_request_and_a_high_stamp,
+    a_replacement_writes_the_requested_state_and_loses_no_alarm,
     missing_or_newer_tables_are_refused,
     a_key_is_found_by_its_hash,
 );
@@ -133,23 +134,43 @@ async fn a_deletion_needs_a_request_and_a_high_stamp(place: &Place) {
     owner.claim(&job(), b"key", stamp(2, 1)).await.unwrap();
     owner.save(&job(), b"key", row(stamp(2, 2), "state")).await.unwrap();
     let is_deleted_by = async |stamp| {
-        owner.delete(&job(), b"key", stamp).await.unwrap();
+        owner.carry_out(&job(), b"key", stamp, None).await.unwrap();
         operator.state(&job(), "key").await.unwrap().is_none()
     };
     assert_eq!(owner.poll(&job()).await.unwrap().deletions, [""; 0]);
 
-    operator.request_deletion(&job(), "key").await.unwrap();
+    operator.request_change(&job(), "key", b"").await.unwrap();
     assert_eq!(owner.poll(&job()).await.unwrap().deletions, ["key"]);
-    assert_eq!(operator.withdraw_deletion(&job(), "key").await, Ok(true));
+    assert_eq!(operator.withdraw_change(&job(), "key").await, Ok(true));
     assert!(!is_deleted_by(stamp(2, 3)).await);
 
-    operator.request_deletion(&job(), "key").await.unwrap();
+    operator.request_change(&job(), "key", b"").await.unwrap();
     let mut foreign = stamp(2, 3);
     foreign.token.incarnation += 1;
     assert!(!is_deleted_by(stamp(1, 9)).await && !is_deleted_by(foreign).await);
     assert!(is_deleted_by(stamp(2, 3)).await);
-    assert_eq!(operator.is_deletion_pending(&job(), "key").await, Ok(false));
+    assert_eq!(operator.is_change_pending(&job(), "key").await, Ok(false));
     assert_eq!(owner.save(&job(), b"key", row(stamp(2, 2), "delayed")).await, Ok(false));
+}
+
+async fn a_replacement_writes_the_requested_state_and_loses_no_alarm(place: &Place) {
+    let (database, job) = (bound(&place.url()).await, job());
+    let at = |millis| Some(WallTime::from_millis(millis));
+    // The first step creates the row.
+    let steps =
+        [("one", at(5), at(5)), ("two", None, at(5)), ("3", at(7), at(7)), ("", at(9), None)];
+    for (count, (state, given, alarm)) in (1..).zip(steps) {
+        let request =
+            async |state: &str| database.request_change(&job, "key", state.as_bytes()).await;
+        assert_eq!((request(state).await, request(state).await), (Ok(()), Ok(())));
+        assert!(request("other").await.unwrap_err().to_string().contains("another command"));
+
+        let version = stamp(count, 1);
+        database.carry_out(&job, b"key", version, given).await.unwrap();
+        assert_eq!(database.is_change_pending(&job, "key").await, Ok(false));
+        let wanted = Row { alarm: alarm.into(), ..row(version, state) };
+        assert_eq!(database.claim(&job, b"key", stamp(count, 2)).await, Ok(Some(wanted)));
+    }
 }
 
 async fn missing_or_newer_tables_are_refused(place: &Place) {
@@ -180,7 +201,7 @@ async fn a_key_is_found_by_its_hash(place: &Place) {
     });
     for (key, has_row) in [("1", true), ("9999", true), ("none", false)] {
         let found = database.key_with_hash(&job(), SliceKey::of(key.as_bytes())).await;
-        assert_eq!(found, Ok(has_row.then(|| key.to_owned())));
+        assert_eq!(found, Ok(has_row.then(|| NamedKey::new(key))));
     }
 }
 

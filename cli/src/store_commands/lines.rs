@@ -6,11 +6,11 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufRead, Read as _, Write};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use mandoline_core::model::name::JobName;
+use mandoline_core::model::name::{JobName, KindName};
 use mandoline_core::model::wall_time::WallTime;
 use mandoline_core::owner::store::{LAST_ALARM, STATE_MAX_BYTES, STORED_KEY_MAX_BYTES};
 use mandoline_plumbing::text::decode;
-use mandoline_store::SavedKey;
+use mandoline_store::{NamedKey, SavedKey};
 use serde::{Deserialize, Serialize};
 
 /// JSON needs up to six bytes for one of a text. The rest is for the key.
@@ -21,6 +21,9 @@ const LINE_MAX_BYTES: usize = 6 * STATE_MAX_BYTES + (64 << 10);
 struct Line<'a> {
     /// A file that another program has written may leave it out.
     job: Option<Cow<'a, str>>,
+    /// The unnamed kind has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kind: Option<Cow<'a, str>>,
     key: Cow<'a, str>,
     /// In milliseconds since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -50,7 +53,8 @@ impl<'a, W: Write> LineWriter<'a, W> {
         let text = str::from_utf8(&saved.state).ok();
         let line = Line {
             job: Some(self.job.as_str().into()),
-            key: saved.key.as_str().into(),
+            kind: saved.key.kind.as_ref().map(|kind| kind.as_str().into()),
+            key: Cow::from(&*saved.key.text),
             alarm: saved.alarm.map(WallTime::as_millis),
             text: text.map(Cow::from),
             base64: text.is_none().then(|| BASE64_STANDARD.encode(&saved.state)),
@@ -105,7 +109,7 @@ impl<'a, R: BufRead> LineReader<'a, R> {
     }
 
     fn parse(&mut self, line: &str) -> Result<SavedKey, String> {
-        let Line { job, key, alarm, text, base64 } = serde_json::from_str(line.trim_end())
+        let Line { job, kind, key, alarm, text, base64 } = serde_json::from_str(line.trim_end())
             .map_err(|error| match error.is_eof() {
                 true => "it ends too early: the file is cut off, or has an object on several lines"
                     .into(),
@@ -117,8 +121,11 @@ impl<'a, R: BufRead> LineReader<'a, R> {
         if !(1..=STORED_KEY_MAX_BYTES).contains(&key.len()) {
             return Err(format!("its key must have 1 to {STORED_KEY_MAX_BYTES} bytes"));
         }
+        let kind = kind.map(|name| KindName::new(&name)).transpose();
+        let kind = kind.map_err(|why| format!("its kind is invalid: {why}"))?;
+        let key = NamedKey { kind, ..NamedKey::new(&key) };
         if !self.seen.insert(self.hasher.hash_one(&key)) {
-            return Err(format!("an earlier line has the key {key:?} too"));
+            return Err(format!("an earlier line has the key {:?} too", key.text));
         }
         let alarm = alarm.map(WallTime::from_millis);
         if alarm > Some(LAST_ALARM) {
@@ -134,7 +141,7 @@ impl<'a, R: BufRead> LineReader<'a, R> {
         };
         match state.len() {
             0 => Err("its state is empty: leave the line out".into()),
-            1..=STATE_MAX_BYTES => Ok(SavedKey { key: key.into(), state: state.into(), alarm }),
+            1..=STATE_MAX_BYTES => Ok(SavedKey { key, state: state.into(), alarm }),
             _ => Err(too_large()),
         }
     }
@@ -165,11 +172,13 @@ mod tests {
     #[test]
     fn any_key_and_state_come_back_however_the_file_was_saved() {
         let saved = |key: &str, state: &[u8], alarm| SavedKey {
-            key: key.into(),
+            key: NamedKey::new(key),
             state: state.to_vec().into(),
             alarm,
         };
+        let wallet = NamedKey { kind: "wallet".parse().ok(), ..NamedKey::new("ann") };
         let keys = [
+            SavedKey { key: wallet, ..saved("", b"7", None) },
             saved("ann", b"a\r\n\0\"", None),
             saved("\u{feff}\0\n\u{1f980}", &[0xff, 0], Some(LAST_ALARM)),
             saved("007", "\u{feff}1e3".as_bytes(), Some(WallTime::ZERO)),
@@ -197,6 +206,7 @@ mod tests {
             (ANN, r#"an earlier line has the key "ann""#),
             (r#"{"job":"other","key":"bob","text":"x"}"#, "--from-job"),
             (r#"{"key":"bob","state":"x"}"#, "unknown field `state`"),
+            (r#"{"kind":"","key":"bob","text":"x"}"#, "its kind is invalid"),
             (r#"{"key":"bob"}"#, "either `text` or `base64`"),
             (r#"{"key":"bob","text":""}"#, "is empty"),
             (r#"{"key":"bob","base64":"?"}"#, "base64 is invalid"),

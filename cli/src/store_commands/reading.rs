@@ -12,7 +12,7 @@ use clap::{Args, ValueEnum};
 use mandoline_cli_support::output::OutputArgs;
 use mandoline_cli_support::progress::{self, ProgressLine};
 use mandoline_config_values::text::{one_line, printable_json};
-use mandoline_core::model::name::JobName;
+use mandoline_core::model::name::{JobName, KindName};
 use mandoline_core::model::text::counted;
 use mandoline_core::model::user_error::UserError;
 use mandoline_core::model::wall_time::WallTime;
@@ -20,6 +20,7 @@ use mandoline_proxy::access_log::timestamp::timestamp;
 use mandoline_store::{Database, Error, KeyPages, ListedKey};
 use serde_json::json;
 
+use crate::store_commands::key_choice::Kind;
 use crate::store_commands::lines::LineWriter;
 
 /// A list by size or time has to keep its keys in memory, so it has a limit by default.
@@ -35,6 +36,9 @@ pub(crate) struct ListArgs {
     /// List only the keys that begin with this text
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
     prefix: String,
+    /// List only the keys of this kind; `-` is the unnamed kind
+    #[arg(long, value_name = "NAME")]
+    kind: Option<Kind>,
     /// The order of the keys
     #[arg(long, value_enum, default_value = "key")]
     by: KeyOrder,
@@ -47,7 +51,7 @@ pub(crate) struct ListArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum KeyOrder {
-    /// By their bytes
+    /// By their kinds, and then their bytes
     Key,
     /// The largest state first
     Size,
@@ -64,7 +68,10 @@ enum Failure {
 /// Runs `store list`.
 pub(super) async fn list(url: &str, args: &ListArgs) -> Result<ExitCode, UserError> {
     let database = Database::open(url).await.map_err(UserError::new)?;
-    let pages = open_keys(&database, &args.job, &args.prefix).await?;
+    let mut pages = open_keys(&database, &args.job, &args.prefix).await?;
+    if let Some(Kind(kind)) = &args.kind {
+        pages = pages.of_kind(kind.clone());
+    }
     match print_keys(pages, args).await {
         // The reader has had enough, as `head` does.
         Err(Failure::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {}
@@ -129,7 +136,7 @@ async fn print_keys(mut pages: KeyPages<'_>, args: &ListArgs) -> Result<(), Fail
     let ListArgs { by, limit, output, .. } = *args;
     let mut out = BufWriter::new(io::stdout());
     if !output.is_json() {
-        writeln!(out, "{:>8}  {:24}  KEY", "BYTES", "ALARM")?;
+        writeln!(out, "{:>8}  {:24}  {:10}  KEY", "BYTES", "ALARM", "KIND")?;
     }
 
     let mut left = limit.unwrap_or(if by == KeyOrder::Key { usize::MAX } else { RANKED_KEYS });
@@ -160,7 +167,9 @@ fn print_key(out: &mut impl Write, output: OutputArgs, listed: &ListedKey) -> io
     let ListedKey { key, stored_bytes, alarm } = listed;
     if output.is_json() {
         let alarm = alarm.map(WallTime::as_millis);
-        let line = json!({ "key": key, "bytes": stored_bytes, "alarm": alarm });
+        let kind = key.kind.as_ref().map(KindName::as_str);
+        let line =
+            json!({ "key": &*key.text, "kind": kind, "bytes": stored_bytes, "alarm": alarm });
         return writeln!(out, "{}", printable_json(&line.to_string()));
     }
     let alarm = match *alarm {
@@ -168,7 +177,8 @@ fn print_key(out: &mut impl Write, output: OutputArgs, listed: &ListedKey) -> io
         Some(time) if time > LAST_DATE => "after 9999".to_owned(),
         Some(time) => timestamp(UNIX_EPOCH + Duration::from_millis(time.as_millis())),
     };
-    writeln!(out, "{stored_bytes:8}  {alarm:24}  {}", one_line(key))
+    let kind = Kind(key.kind.clone());
+    writeln!(out, "{stored_bytes:8}  {alarm:24}  {kind:10}  {}", one_line(&key.text))
 }
 
 impl Failure {

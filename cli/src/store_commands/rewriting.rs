@@ -214,7 +214,7 @@ async fn put_keys(
         while bytes < BATCH_BYTES
             && let Some(saved) = keys.next().transpose()?
         {
-            bytes += saved.key.len() + saved.state.len() + ROW_OVERHEAD_BYTES;
+            bytes += saved.key.text.len() + saved.state.len() + ROW_OVERHEAD_BYTES;
             batch.push(saved);
         }
         locked.put(stamp, &batch).await.map_err(|error| error.to_string())?;

@@ -1,12 +1,18 @@
 //! How `store show` prints a state. The store does not know who has written the bytes, so only
 //! their form can tell a text from a value of a `Keyed<T>`, which is CBOR.
 
-use mandoline_config_values::text::printable;
+use ciborium::Value;
+use mandoline_config_values::text::{printable, printable_json};
+use mandoline_core::owner::remembered::RememberedRequests;
 use serde::de::IgnoredAny;
-use serde_json::Value;
 
-/// Returns the JSON for a state that is one item of CBOR, and no text.
-pub(super) fn as_json(state: &[u8]) -> Option<Value> {
+/// Returns the request ids of a `Keyed<T>`, and the state without them.
+pub(super) fn split(state: &[u8]) -> (RememberedRequests, &[u8]) {
+    RememberedRequests::split(state).unwrap_or_else(|| (RememberedRequests::default(), state))
+}
+
+/// Returns the value of a state that is one item of CBOR, can be written as JSON, and is no text.
+pub(super) fn as_cbor(state: &[u8]) -> Option<Value> {
     let is_plain = |text: &str| {
         !text.trim().is_empty() && text.chars().all(|it| !it.is_control() || it.is_whitespace())
     };
@@ -16,13 +22,14 @@ pub(super) fn as_json(state: &[u8]) -> Option<Value> {
     // Other bytes may declare any length, for which the second reading would reserve memory.
     let mut rest = state;
     ciborium::from_reader::<IgnoredAny, _>(&mut rest).ok().filter(|_| rest.is_empty())?;
-    serde_json::to_value(ciborium::from_reader::<ciborium::Value, _>(state).ok()?).ok()
+    ciborium::from_reader(state).ok().filter(|value: &Value| serde_json::to_value(value).is_ok())
 }
 
 /// Callers choose the state, so it must not move the cursor of a terminal.
 pub(super) fn as_text(state: &[u8]) -> String {
-    match (as_json(state), str::from_utf8(state)) {
-        (Some(value), _) => printable(&format!("{value:#}")).into_owned(),
+    let json = as_cbor(state).and_then(|value| serde_json::to_string_pretty(&value).ok());
+    match (json, str::from_utf8(state)) {
+        (Some(json), _) => printable_json(&json).into_owned(),
         (None, Ok(text)) => printable(text).trim_end().to_owned(),
         (None, Err(_)) => state.escape_ascii().to_string(),
     }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use crate::model::database_identity::DatabaseIdentity;
 use crate::model::name::JobName;
 use crate::model::wall_time::WallTime;
+use crate::owner::named_key::NamedKey;
 use crate::owner::stamp::Stamp;
 
 /// The environment variable with the URL of the store.
@@ -31,7 +32,7 @@ pub const ALARM_PAGE_ROWS: usize = 1_000;
 pub const LAST_ALARM: WallTime = WallTime::from_millis(i64::MAX as u64);
 
 /// A database with one row for each key of a job. Empty bytes stand for a key without state. A
-/// `key` is a [row key](crate::owner::named_key::NamedKey::row_key).
+/// `key` is a [row key](NamedKey::row_key).
 ///
 /// Each call has to end by itself within seconds. A call that fails may have taken effect, or may
 /// still do so later. Operators read its error, so that has the cause and what to do.
@@ -81,9 +82,17 @@ pub trait Store: Send + Sync + 'static {
     /// there may be more.
     async fn delete_empty_rows(&self, job: &JobName) -> Result<bool, String>;
 
-    /// Saves an empty state, and ends the operator's request in the same transaction. Does nothing
-    /// if the request is over, or if the row has a higher stamp.
-    async fn delete(&self, job: &JobName, key: &[u8], stamp: Stamp) -> Result<(), String>;
+    /// Saves the state that an operator has asked for, and ends that request in the same
+    /// transaction. Does nothing if the request is over, or if the row has a higher stamp.
+    ///
+    /// A deletion leaves no alarm. Any other state gets `alarm`, or else keeps that of the row.
+    async fn carry_out(
+        &self,
+        job: &JobName,
+        key: &[u8],
+        stamp: Stamp,
+        alarm: Option<WallTime>,
+    ) -> Result<(), String>;
 }
 
 /// What a task learns by polling.
@@ -92,7 +101,7 @@ pub struct StoreNews {
     /// A number that changes whenever the database may have lost commits, such as the time at which
     /// its server has started.
     pub epoch: i64,
-    /// The keys whose deletion an operator waits for.
+    /// The keys whose deletion or replacement an operator waits for.
     pub deletions: Vec<Vec<u8>>,
 }
 

@@ -10,8 +10,9 @@
 //! `version` alone, so an owner can tell whether the row is older or newer than its own copy.
 //! `row_layout` in `core` explains the next three columns. `alarm` is in milliseconds since 1970.
 //!
-//! `mandoline store delete` uses a fourth table, `mandoline_deletions`, with the `job` and `key` of
-//! each request, and the time at which it `expires`. It has no state, and the command creates it if
+//! `mandoline store delete` and `put` use a fourth table, `mandoline_deletions`, with the `job` and
+//! `key` of each request, and the time at which it `expires`. In format 2 it also has the
+//! `new_state`, which is empty for a deletion. It has no saved state, and the commands create it if
 //! need be, so it is no part of the format. The same goes for `mandoline_dev_jobs`, in which
 //! `mandoline dev` notes the bindings that it has made in PostgreSQL.
 
@@ -137,8 +138,9 @@ pub(crate) trait Backend: BulkStatements + Send + Sync + 'static {
     /// Returns the statements that would close the tables to all but their owner and this user.
     async fn revocations(&self) -> Result<Vec<String>, Error>;
 
-    /// Adds or renews a request for a deletion.
-    async fn request_deletion(&self, job: &str, key: &[u8]) -> Result<(), Error>;
+    /// Adds or renews a request for a new state, which is empty for a deletion. Returns false if
+    /// the key has a valid request for another state.
+    async fn request_change(&self, job: &str, key: &[u8], state: &[u8]) -> Result<bool, Error>;
 
     /// Returns true if a key has such a request, even one that has expired.
     async fn has_deletion(&self, job: &str, key: &[u8]) -> Result<bool, Error>;
@@ -146,7 +148,13 @@ pub(crate) trait Backend: BulkStatements + Send + Sync + 'static {
     /// Removes a request, and returns false if there was none.
     async fn withdraw_deletion(&self, job: &str, key: &[u8]) -> Result<bool, Error>;
 
-    /// Empties a row and removes its request, if that is valid, if the job is bound to the stamp,
-    /// and if the row has no higher one.
-    async fn delete(&self, job: &str, key: &[u8], stamp: Stamp) -> Result<(), Error>;
+    /// Writes a request's state and removes the request, if that is valid, if the job is bound to
+    /// the stamp, and if the row has no higher one. See `Store::carry_out` for `alarm`.
+    async fn carry_out(
+        &self,
+        job: &str,
+        key: &[u8],
+        stamp: Stamp,
+        alarm: Option<i64>,
+    ) -> Result<(), Error>;
 }

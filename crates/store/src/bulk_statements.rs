@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use mandoline_core::model::wall_time::WallTime;
+use mandoline_core::owner::named_key::NamedKey;
 use mandoline_core::owner::stamp::Stamp;
 
 use crate::error::Error;
@@ -14,7 +15,7 @@ pub(crate) const PAGE_ROWS: u32 = 10_000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SavedKey {
     /// The key.
-    pub key: String,
+    pub key: NamedKey,
     /// The bytes that the application has exported.
     pub state: Bytes,
     /// The time of its alarm.

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use mandoline_core::model::database_identity::DatabaseIdentity;
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::name::JobName;
+use mandoline_core::model::wall_time::WallTime;
 use mandoline_core::owner::named_key::NamedKey;
 use mandoline_core::owner::row_layout::{RowContent, SaveVerdict};
 use mandoline_core::owner::stamp::Stamp;
@@ -201,13 +202,17 @@ impl Database {
         Ok(highest.map(|stamp| stamp.token.incarnation))
     }
 
-    /// Returns the saved state of a key, unless it has none.
-    pub async fn state(&self, job: &JobName, key: &str) -> Result<Option<Vec<u8>>, Error> {
+    /// Returns the saved state of a key, unless it has none. A key of a named kind needs its
+    /// [row key](NamedKey::row_key), here and below.
+    pub async fn state(
+        &self,
+        job: &JobName,
+        key: impl AsRef<[u8]> + Send,
+    ) -> Result<Option<Vec<u8>>, Error> {
         self.follow_format().await?;
-        let Some(row) = self.backend.read_row(job.as_str(), key.as_bytes()).await? else {
-            return Ok(None);
-        };
-        let Row { state, .. } = self.unpack(job, key.as_bytes(), row).await?;
+        let key = key.as_ref();
+        let Some(row) = self.backend.read_row(job.as_str(), key).await? else { return Ok(None) };
+        let Row { state, .. } = self.unpack(job, key, row).await?;
         Ok((!state.is_empty()).then(|| state.into()))
     }
 
@@ -228,21 +233,39 @@ impl Database {
         self.backend.revocations().await
     }
 
-    /// Asks a key's owner to delete its state, within
-    /// [`DELETION_TIMEOUT`](crate::DELETION_TIMEOUT). The owner has a copy in its memory, and would
-    /// undo any other deletion with its next save.
-    pub async fn request_deletion(&self, job: &JobName, key: &str) -> Result<(), Error> {
-        self.backend.request_deletion(job.as_str(), key.as_bytes()).await
+    /// Asks a key's owner to replace its state, within
+    /// [`DELETION_TIMEOUT`](crate::DELETION_TIMEOUT). An empty state is a deletion. The owner has a
+    /// copy in its memory, and would undo any other change with its next save.
+    pub async fn request_change(
+        &self,
+        job: &JobName,
+        key: impl AsRef<[u8]> + Send,
+        state: &[u8],
+    ) -> Result<(), Error> {
+        self.follow_format().await?;
+        if self.format() == Format::One && !state.is_empty() {
+            return Err(Error::NeedsUpgrade);
+        }
+        let is_added = self.backend.request_change(job.as_str(), key.as_ref(), state).await?;
+        if is_added { Ok(()) } else { Err(Error::Database(OTHER_REQUEST.to_owned())) }
     }
 
     /// Returns true if that request was neither carried out nor withdrawn.
-    pub async fn is_deletion_pending(&self, job: &JobName, key: &str) -> Result<bool, Error> {
-        self.backend.has_deletion(job.as_str(), key.as_bytes()).await
+    pub async fn is_change_pending(
+        &self,
+        job: &JobName,
+        key: impl AsRef<[u8]> + Send,
+    ) -> Result<bool, Error> {
+        self.backend.has_deletion(job.as_str(), key.as_ref()).await
     }
 
     /// Takes that request back. Returns false if it was carried out already.
-    pub async fn withdraw_deletion(&self, job: &JobName, key: &str) -> Result<bool, Error> {
-        self.backend.withdraw_deletion(job.as_str(), key.as_bytes()).await
+    pub async fn withdraw_change(
+        &self,
+        job: &JobName,
+        key: impl AsRef<[u8]> + Send,
+    ) -> Result<bool, Error> {
+        self.backend.withdraw_deletion(job.as_str(), key.as_ref()).await
     }
 
     /// Fails unless the job is bound to the cluster with this incarnation.
@@ -415,8 +438,15 @@ impl Store for Database {
         Ok(deleted == u64::from(DELETE_ROWS_MAX))
     }
 
-    async fn delete(&self, job: &JobName, key: &[u8], stamp: Stamp) -> Result<(), String> {
-        as_text(self.backend.delete(job.as_str(), key, stamp).await)
+    async fn carry_out(
+        &self,
+        job: &JobName,
+        key: &[u8],
+        stamp: Stamp,
+        alarm: Option<WallTime>,
+    ) -> Result<(), String> {
+        let alarm = alarm.map(|time| time.as_millis().cast_signed());
+        as_text(self.backend.carry_out(job.as_str(), key, stamp, alarm).await)
     }
 }
 
@@ -468,3 +498,6 @@ fn request<S>(key: &[u8], state_bytes: usize, statement: S) -> RowRequest<S> {
 fn as_text<T>(result: Result<T, Error>) -> Result<T, String> {
     result.map_err(|error| error.to_string())
 }
+
+const OTHER_REQUEST: &str =
+    "another command waits to change this key: try again in 30 s, when its request has ended";

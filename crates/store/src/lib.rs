@@ -32,9 +32,11 @@ mod postgres;
 #[cfg(feature = "sqlite")]
 mod sqlite;
 mod database;
+mod key_filter;
 mod listing;
 mod locked_job;
 
+pub use mandoline_core::owner::named_key::NamedKey;
 pub use mandoline_core::owner::store::URL_VARIABLE;
 
 pub use crate::backend::DELETION_TIMEOUT;

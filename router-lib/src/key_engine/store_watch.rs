@@ -84,23 +84,33 @@ impl Saver {
             self.keys.alarms.get().inspect(|alarms| alarms.schedule().reread_rows());
         }
         for key in deletions.iter().filter_map(|key| NamedKey::from_row_key(key)) {
-            self.delete(&key).await?;
+            self.carry_out(&key).await?;
         }
         Ok(())
     }
 
-    /// Carries out `mandoline store delete`. Its request comes through the database, because
-    /// anybody who can write there may delete state, and a task has no port for operators.
-    async fn delete(&self, key: &NamedKey) -> Result<(), String> {
+    /// Carries out `mandoline store delete` or `put`. The request comes through the database,
+    /// because anybody who can write there may change state, and a task has no port for operators.
+    async fn carry_out(&self, key: &NamedKey) -> Result<(), String> {
         // The guard keeps the key from moving meanwhile.
         let Some(guard) = self.guard(key) else { return Ok(()) };
         let token = guard.fencing_token();
-        match self.keys.change(|table, _| table.begin_deletion(key, token)) {
-            Some(stamp) => {
-                self.ask_store(self.store.delete(&self.job, &key.row_key(), stamp)).await
-            }
-            None => Ok(()),
+        let Some(stamp) = self.keys.change(|table, _| table.begin_deletion(key, token)) else {
+            return Ok(());
+        };
+
+        // Only the application can read the alarm of a new state. So the row is due at once, and
+        // the ring then finds the real time and saves it.
+        let alarms = self.keys.alarms.get();
+        let due = alarms.map(|alarms| alarms.clock.now());
+        let done =
+            self.ask_store(self.store.carry_out(&self.job, &key.row_key(), stamp, due)).await;
+        match alarms {
+            Some(alarms) if done.is_ok() => alarms.schedule().reread_rows(),
+            Some(alarms) => alarms.expect_late_saves(),
+            None => {}
         }
+        done
     }
 
     /// Each claim leaves a row, also for a key that a crawler has made up.

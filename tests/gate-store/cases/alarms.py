@@ -70,6 +70,34 @@ def fatal_alarm(service: Service, history: History) -> None:
     assert due_keys(service) == ["fatal"]
 
 
+def alarms_follow_a_replaced_state(service: Service, _: History) -> None:
+    def put(key: str, **alarm: str) -> None:
+        file = service.folder / "new.json"
+        file.write_text(json.dumps({"ids": ["put"], **alarm}))
+        service.mandoline("store", "put", JOB, key, str(file), "--raw")
+
+    def alarms() -> dict[str, int]:
+        lines = service.run("store", "list", JOB, "--by", "due", "--json").stdout.splitlines()
+        return {row["key"]: row["alarm"] for row in map(json.loads, lines)}
+
+    distant = 253402300799000
+    start_gates(service, "", "a")
+    set_alarms(service, str(distant), "earlier", "ended")
+    put("earlier", alarm="1")
+    put("ended")
+    put("new", alarm=str(distant))
+    # Nothing here sends a request for a key.
+    service.until("the rows have the new times", lambda: alarms() == {"new": distant})
+
+    service.stop_gate("a")
+    service.until("the job has no task", lambda: not service.tasks())
+    put("ownerless", alarm="1")
+    start_gates(service, "", "a")
+    service.until("the next task has rung", lambda: alarms() == {"new": distant})
+    saved = [json.loads(service.saved_state(key))["ids"] for key in ["earlier", "ownerless", "ended", "new"]]
+    assert saved == [["put", "rung"], ["put", "rung"], ["put"], ["put"]], saved
+
+
 def start_gates(service: Service, options: str, *names: str) -> None:
     for name in names:
         service.start_gate(name, options, lists_server(name, "alarms"))
@@ -95,4 +123,4 @@ def due_keys(service: Service) -> list[str]:
     return [json.loads(line)["key"] for line in lines]
 
 
-CASES = [fatal_alarm, bad_alarms, alarms_after_a_crash, alarms_in_memory, undeclared_alarm]
+CASES = [fatal_alarm, bad_alarms, alarms_after_a_crash, alarms_in_memory, alarms_follow_a_replaced_state, undeclared_alarm]

@@ -144,6 +144,52 @@ def export_drop_and_import(service: Service, history: History) -> None:
     history.check_after_crash()
 
 
+def put_one_key(service: Service, _: History) -> None:
+    def put(state: str, *arguments: str) -> str:
+        (service.folder / "new").write_text(state)
+        result = service.run("store", "put", JOB, *arguments, "new")
+        return result.stdout + result.stderr
+
+    service.start_gate("a")
+    assert ask(service.port, "POST", "/ann?id=one").status == 200
+    shown = service.run("store", "show", JOB, "ann").stdout
+    assert put(shown.replace("one", "two"), "ann") == "replaced the state of ann\n"
+    assert ask(service.port, "GET", "/ann").text == '["two"]'
+
+    assert "replaced" in put("of no known format", "ann")
+    assert_store_error(ask(service.port, "GET", "/ann"), 503)
+    hashed = "@" + service.mandoline("explain", JOB, "ann")["slice_key"]
+    assert put(shown, hashed) == "replaced the state of ann\n"
+    service.until("the key loads", lambda: ask(service.port, "GET", "/ann").text == '["one"]')
+
+    assert "is empty" in put("", "ann") and "--cbor" in put(shown, "bob")
+    assert "no saved state" in put(shown, "@0123456789abcdef", "--raw")
+    assert service.run("store", "list", JOB, "--by", "due", "--json").stdout == ""
+
+
+def kinds_of_key(service: Service, history: History) -> None:
+    def store(command: str, *arguments: str) -> str:
+        result = service.run("store", command, JOB, *arguments)
+        return result.stdout + result.stderr
+
+    service.start_gate("a")
+    history.append("ann")
+    (service.folder / "wallet.json").write_text('{"balance": 7}')
+    for key in ["ann", "bob"]:
+        assert "created" in store("put", key, "wallet.json", "--kind", "wallet", "--cbor")
+    rows = [line.split()[2:] for line in store("list").splitlines()[1:]]
+    assert rows == [["-", "ann"], ["wallet", "ann"], ["wallet", "bob"]], rows
+    assert len(store("list", "--kind", "wallet", "--prefix", "a", "--json").splitlines()) == 1
+    assert store("export").count('"kind":"wallet"') == 2
+
+    ann, bob = ("@" + service.mandoline("explain", JOB, key)["slice_key"] for key in ["ann", "bob"])
+    assert "--kind wallet" in store("show", "bob")
+    assert json.loads(store("show", bob)) == {"balance": 7}
+    assert "--kind -, or --kind wallet" in store("delete", ann)
+    assert store("delete", ann, "--kind", "wallet") == "deleted the state of ann of the kind wallet\n"
+    history.check_after_crash()
+
+
 def delete(service: Service, history: History, key: str) -> None:
     deleted = service.run("store", "delete", JOB, key)
     assert deleted.returncode == 0, deleted
@@ -151,4 +197,4 @@ def delete(service: Service, history: History, key: str) -> None:
     history.forget(key)
 
 
-CASES = [fatal_row, unreadable_row, show_and_delete, export_drop_and_import, unusual_keys]
+CASES = [fatal_row, unreadable_row, show_and_delete, export_drop_and_import, put_one_key, kinds_of_key, unusual_keys]

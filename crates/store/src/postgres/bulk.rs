@@ -61,14 +61,14 @@ impl BulkStatements for Postgres {
                 WHERE s.stamp <= $3
             ) SELECT {DURABLY}"
         );
-        let texts: Vec<_> = keys.iter().map(|it| it.key.as_bytes()).collect();
+        let row_keys: Vec<_> = keys.iter().map(|it| it.key.row_key()).collect();
         let states: Vec<_> = keys.iter().map(|it| &it.state[..]).collect();
         let alarms: Vec<_> = keys.iter().map(SavedKey::alarm_column).collect();
         let parameters: [Parameter<'_>; _] = [
             (&job, Type::TEXT),
             (&lock, Type::BYTEA),
             (&&stamp.to_be_bytes()[..], Type::BYTEA),
-            (&texts, Type::BYTEA_ARRAY),
+            (&row_keys, Type::BYTEA_ARRAY),
             (&states, Type::BYTEA_ARRAY),
             (&alarms, Type::INT8_ARRAY),
         ];

@@ -16,6 +16,7 @@ mod batch_sql;
 mod batches;
 mod grants;
 mod bulk;
+mod operator_requests;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,12 +29,11 @@ use mandoline_core::owner::store::ALARM_PAGE_ROWS;
 use tokio_postgres::types::{FromSql, Type};
 
 use crate::backend::{
-    Backend, DELETE_ROWS_MAX, DELETION_TIMEOUT, Incarnation, Poll, SAMPLE_AMONG,
-    SAMPLE_STATE_MAX_BYTES,
+    Backend, DELETE_ROWS_MAX, Incarnation, Poll, SAMPLE_AMONG, SAMPLE_STATE_MAX_BYTES,
 };
 use crate::error::Error;
 use crate::format::{Format, KnownFormat};
-use crate::postgres::batch_sql::{DURABLY, binding_of, packed_columns};
+use crate::postgres::batch_sql::{DURABLY, packed_columns};
 use crate::postgres::batches::{Batches, read_packed};
 use crate::postgres::connection::Parameter;
 use crate::postgres::failure::Failure;
@@ -41,6 +41,7 @@ use crate::postgres::grants::{
     ACCESS, OTHERS_TABLES, REVOCATIONS, copy_grants_to, drop_default_grants,
 };
 use crate::postgres::identity::ORIGIN;
+use crate::postgres::operator_requests::{DELETIONS, HAS_DELETIONS, NEW_STATE_COLUMN};
 use crate::postgres::pool::{Pool, TIMEOUT};
 use crate::row_statement::{BatchResult, Check, Claim, PackedRow, RowRequest, Save, read_stamp};
 
@@ -83,11 +84,6 @@ const UPGRADE_LOCK_TIMEOUT: &str = "2s";
 /// The time for a statement that reads a whole table.
 const SLOW_TIMEOUT: Duration = Duration::from_secs(600);
 
-const DELETIONS_COLUMNS: &str =
-    "job text, key bytea, expires timestamptz NOT NULL, PRIMARY KEY (job, key)";
-const REQUEST_DELETION: &str = "
-    INSERT INTO mandoline_deletions VALUES ($1, $2, now() + make_interval(secs => $3))
-    ON CONFLICT (job, key) DO UPDATE SET expires = excluded.expires";
 const DEV_JOBS_COLUMNS: &str =
     "job text PRIMARY KEY, incarnation bytea NOT NULL, held_until timestamptz NOT NULL";
 const HOLD_FOR_DEV: &str = "
@@ -99,13 +95,6 @@ const HOLD_FOR_DEV: &str = "
     ON CONFLICT (job) DO UPDATE SET incarnation = $2, held_until = excluded.held_until
     WHERE d.incarnation = $2 OR d.held_until <= now()
     RETURNING true";
-const DELETIONS: &str =
-    "ARRAY (SELECT key FROM mandoline_deletions WHERE job = $1 AND expires > now())";
-/// A store of 0.1.1 lacks that table until its first deletion.
-const HAS_DELETIONS: &str = "EXISTS (
-    SELECT FROM pg_class AS wanted JOIN pg_class AS store USING (relnamespace)
-    WHERE wanted.oid = to_regclass('mandoline_deletions') AND store.oid = s.tableoid
-)";
 
 pub(crate) struct Postgres {
     pool: Arc<Pool>,
@@ -231,7 +220,7 @@ impl Backend for Postgres {
         );
         self.row(&create, &[]).await?;
         // An administrator who now grants the tables to the tasks' user has to find this one too.
-        self.add_table("mandoline_deletions", DELETIONS_COLUMNS).await
+        self.add_requests_table().await
     }
 
     /// The index has to read all rows, so it is built without a lock that would stop the tasks.
@@ -246,7 +235,9 @@ impl Backend for Postgres {
             )
         };
         let if_invalid = |command: &str| format!("IF {HAS_INVALID_INDEX} THEN {command}; END IF;");
-        let prepare = if_invalid("DROP INDEX mandoline_state_alarms") + ALARM_COLUMN;
+        self.add_requests_table().await?;
+        let prepare =
+            if_invalid("DROP INDEX mandoline_state_alarms") + ALARM_COLUMN + NEW_STATE_COLUMN;
         self.row(&in_format_1(&prepare), &[]).await?;
         let build_index = format!("CREATE INDEX CONCURRENTLY {ALARM_INDEX}");
         self.pool.query(SLOW_TIMEOUT, &build_index, &[]).await?;
@@ -420,12 +411,8 @@ impl Backend for Postgres {
         self.rows(REVOCATIONS, &[]).await?.iter().map(|row| column(row, 0)).collect()
     }
 
-    async fn request_deletion(&self, job: &str, key: &[u8]) -> Result<(), Error> {
-        self.add_table("mandoline_deletions", DELETIONS_COLUMNS).await?;
-        let seconds = DELETION_TIMEOUT.as_secs_f64();
-        let parameters: [Parameter<'_>; _] =
-            [(&job, Type::TEXT), (&key, Type::BYTEA), (&seconds, Type::FLOAT8)];
-        self.row(REQUEST_DELETION, &parameters).await.map(drop)
+    async fn request_change(&self, job: &str, key: &[u8], state: &[u8]) -> Result<bool, Error> {
+        self.add_request(job, key, state).await
     }
 
     async fn has_deletion(&self, job: &str, key: &[u8]) -> Result<bool, Error> {
@@ -439,30 +426,14 @@ impl Backend for Postgres {
         Ok(self.row(query, &[(&job, Type::TEXT), (&key, Type::BYTEA)]).await?.is_some())
     }
 
-    /// The lock on the request makes this exclude its withdrawal.
-    async fn delete(&self, job: &str, key: &[u8], stamp: Stamp) -> Result<(), Error> {
-        let format = self.format.current();
-        let binding = binding_of(format, "$3");
-        let more_changes = format.choose("", ", base = NULL, patch = NULL, alarm = NULL");
-        let query = format!(
-            "WITH request AS (
-                SELECT FROM mandoline_deletions AS d JOIN mandoline_jobs USING (job)
-                WHERE job = $1 AND key = $2 AND expires > now() AND incarnation = {binding}
-                FOR UPDATE OF d
-            ), deleted AS (
-                UPDATE mandoline_state
-                SET stamp = $3, version = $3, state = '', used_at = now() {more_changes}
-                WHERE job = $1 AND key = $2 AND stamp <= $3 AND EXISTS (SELECT FROM request)
-                RETURNING true
-            )
-            DELETE FROM mandoline_deletions
-            WHERE job = $1 AND key = $2 AND EXISTS (SELECT FROM deleted)
-            RETURNING {DURABLY}"
-        );
-        let stamp = &stamp.to_be_bytes()[..];
-        let parameters: [Parameter<'_>; _] =
-            [(&job, Type::TEXT), (&key, Type::BYTEA), (&stamp, Type::BYTEA)];
-        self.row(&query, &parameters).await.map(drop)
+    async fn carry_out(
+        &self,
+        job: &str,
+        key: &[u8],
+        stamp: Stamp,
+        alarm: Option<i64>,
+    ) -> Result<(), Error> {
+        self.carry_out_request(job, key, stamp, alarm).await
     }
 }
 

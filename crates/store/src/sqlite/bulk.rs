@@ -70,7 +70,7 @@ impl BulkStatements for Sqlite {
                     job,
                     &lock,
                     stamp,
-                    it.key.as_bytes(),
+                    &*it.key.row_key(),
                     &it.state[..],
                     it.alarm_column(),
                 ))?;

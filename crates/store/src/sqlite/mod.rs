@@ -3,6 +3,7 @@
 mod file;
 mod rows;
 mod bulk;
+mod operator_requests;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,14 +12,13 @@ use mandoline_core::model::database_identity::DatabaseIdentity;
 use mandoline_core::owner::row_layout::SaveVerdict;
 use mandoline_core::owner::stamp::Stamp;
 use mandoline_core::owner::store::ALARM_PAGE_ROWS;
-use rusqlite::{Connection, ErrorCode, OptionalExtension as _, TransactionBehavior, params};
+use rusqlite::{Connection, ErrorCode, OptionalExtension as _, TransactionBehavior};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backend::{
-    Backend, DELETE_ROWS_MAX, DELETION_TIMEOUT, Incarnation, Poll, SAMPLE_AMONG,
-    SAMPLE_STATE_MAX_BYTES,
+    Backend, DELETE_ROWS_MAX, Incarnation, Poll, SAMPLE_AMONG, SAMPLE_STATE_MAX_BYTES,
 };
 use crate::error::Error;
 use crate::format::Format;
@@ -26,6 +26,7 @@ use crate::row_statement::{
     BatchError, BatchResult, Check, Claim, PackedRow, RowOutcome, RowRequest, Save, read_stamp,
 };
 use crate::sqlite::file::{LOCK_TIMEOUT, OpenFile};
+use crate::sqlite::operator_requests::{WITHDRAW_DELETION, has_deletions_table, upgrade_requests};
 use crate::sqlite::rows::{JobRows, read_packed};
 
 /// Another process that switches the file to a write-ahead log needs about this long.
@@ -65,13 +66,6 @@ const REBIND: &str = "
     INSERT INTO mandoline_jobs
     SELECT ?1, unhex(hex(?3) || iif(format = 1, '', '02')) FROM mandoline_store WHERE true
     ON CONFLICT (job) DO UPDATE SET incarnation = excluded.incarnation WHERE incarnation = ?2";
-const DELETIONS_TABLE: &str = "
-    CREATE TABLE IF NOT EXISTS mandoline_deletions (
-        job TEXT NOT NULL, key BLOB NOT NULL, expires INTEGER NOT NULL, PRIMARY KEY (job, key)
-    )";
-const REQUEST_DELETION: &str =
-    "INSERT OR REPLACE INTO mandoline_deletions VALUES (?1, ?2, unixepoch() + ?3)";
-const WITHDRAW_DELETION: &str = "DELETE FROM mandoline_deletions WHERE job = ?1 AND key = ?2";
 
 /// One connection is enough, because SQLite has one writer at a time.
 pub(crate) struct Sqlite(Arc<Mutex<OpenFile>>);
@@ -190,7 +184,8 @@ impl Backend for Sqlite {
 
     async fn upgrade(&self) -> Result<(), Error> {
         self.write(|db| match format_number(db)? {
-            1 => db.execute_batch(&[UPGRADE, ALARM_INDEX].concat()),
+            1 => upgrade_requests(db)
+                .and_then(|()| db.execute_batch(&[UPGRADE, ALARM_INDEX].concat())),
             _ => Ok(()),
         })
         .await
@@ -334,13 +329,9 @@ impl Backend for Sqlite {
         Ok(Vec::new())
     }
 
-    async fn request_deletion(&self, job: &str, key: &[u8]) -> Result<(), Error> {
-        let values = (job.to_owned(), key.to_vec(), DELETION_TIMEOUT.as_secs() as u32);
-        self.write(move |db| {
-            db.execute_batch(DELETIONS_TABLE)?;
-            db.execute(REQUEST_DELETION, values).map(drop)
-        })
-        .await
+    async fn request_change(&self, job: &str, key: &[u8], state: &[u8]) -> Result<bool, Error> {
+        let (key, state) = (key.to_vec(), state.to_vec());
+        Ok(self.with_rows(job, WRITE, move |rows| rows.add_request(&key, &state)).await?)
     }
 
     async fn has_deletion(&self, job: &str, key: &[u8]) -> Result<bool, Error> {
@@ -355,25 +346,15 @@ impl Backend for Sqlite {
         Ok(self.write(move |db| db.execute(WITHDRAW_DELETION, values)).await? == 1)
     }
 
-    async fn delete(&self, job: &str, key: &[u8], stamp: Stamp) -> Result<(), Error> {
+    async fn carry_out(
+        &self,
+        job: &str,
+        key: &[u8],
+        stamp: Stamp,
+        alarm: Option<i64>,
+    ) -> Result<(), Error> {
         let key = key.to_vec();
-        let deleted = self.with_rows(job, WRITE, move |JobRows { db, format, job }| {
-            let query = format!(
-                "UPDATE mandoline_state
-                SET stamp = ?3, version = ?3, state = x'', used_at = unixepoch() {}
-                WHERE job = ?1 AND key = ?2 AND stamp <= ?3 AND EXISTS (
-                    SELECT 1 FROM mandoline_deletions AS d JOIN mandoline_jobs USING (job)
-                    WHERE d.job = ?1 AND d.key = ?2 AND expires > unixepoch()
-                    AND substr(incarnation, 1, 8) = substr(?3, 1, 8)
-                )",
-                format.choose("", ", base = NULL, patch = NULL, alarm = NULL")
-            );
-            if db.execute(&query, params![job, key, stamp.to_be_bytes()])? == 1 {
-                db.execute(WITHDRAW_DELETION, params![job, key])?;
-            }
-            Ok(())
-        });
-        Ok(deleted.await?)
+        Ok(self.with_rows(job, WRITE, move |rows| rows.carry_out(&key, stamp, alarm)).await?)
     }
 }
 
@@ -391,11 +372,6 @@ fn in_transaction<R>(
 
 fn format_number(db: &Connection) -> rusqlite::Result<i32> {
     db.query_row("SELECT format FROM mandoline_store", [], |row| row.get(0))
-}
-
-/// `table_exists` would miss a table that another process has just created.
-fn has_deletions_table(db: &Connection) -> rusqlite::Result<bool> {
-    db.prepare("SELECT 1 FROM sqlite_schema WHERE name = 'mandoline_deletions'")?.exists([])
 }
 
 fn batch_failure(error: rusqlite::Error) -> BatchError {
