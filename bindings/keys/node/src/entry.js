@@ -92,7 +92,8 @@ export class Entry {
    * @param {import("./lifecycle.js").Request} request
    */
   async ring(request) {
-    if ((this.alarmAt() ?? Number.POSITIVE_INFINITY) > Date.now()) return;
+    const isDue = (this.alarmAt() ?? Number.POSITIVE_INFINITY) <= Date.now();
+    if (!isDue) return;
     const object = this.#keptObject();
     if (!object) return this.requests.prune(Date.now());
     this.ringing ??= (async () => this.#lifecycle.alarm?.(object, request))().finally(() => {
