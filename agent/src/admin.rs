@@ -110,12 +110,15 @@ const SERVERS: [MetricRow<AgentContext>; 2] = [
     ),
 ];
 
-const GATE: [MetricRow<KeyCounts>; 5] = [
+const GATE: [MetricRow<KeyCounts>; 6] = [
     MetricRow::gauge("mandoline_agent_keys_loaded", "Keys that the server has loaded.", |gate| {
         gate.loaded_keys.load(Relaxed) as i64
     }),
     MetricRow::counter("mandoline_agent_keys_lost", "Keys whose state was lost.", |gate| {
         gate.lost_keys.load(Relaxed)
+    }),
+    MetricRow::counter("mandoline_agent_keys_expired", "Keys whose state has expired.", |gate| {
+        gate.expired_keys.load(Relaxed)
     }),
     MetricRow::counter(
         "mandoline_agent_keys_carried",

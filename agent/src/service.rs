@@ -21,7 +21,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::child::port::with_port;
 use crate::command_words::CommandWords;
-use crate::gate::config::{LimitOptions, check_finish_within, check_key};
+use crate::gate::config::{
+    LimitOptions, check_can_expire, check_finish_within, check_key, read_lifetime,
+};
 use crate::hook_target::HookTarget;
 use crate::state_policy::{ServerKind, Spelling, StateOptions, StateSetting};
 
@@ -88,6 +90,7 @@ struct ServiceFile {
     store: bool,
     state: Option<StateSetting>,
     idle_after: Option<HumanDuration>,
+    expire_after: Option<HumanDuration>,
     finish_within: Option<HumanDuration>,
     max_keys: Option<NonZeroUsize>,
     #[serde(default)]
@@ -220,6 +223,7 @@ impl GateSettings {
             ("state", state.state.is_some()),
             ("pause_sockets", state.pause_sockets == Some(true)),
             ("idle_after", limits.idle_after.is_some()),
+            ("expire_after", limits.lifetime.is_some()),
             ("finish_within", limits.finish_within.is_some()),
             ("max_keys", limits.max_keys.is_some()),
         ])
@@ -230,6 +234,7 @@ impl ServiceFile {
     fn into_service(self) -> Result<Service, UserError> {
         let key = self.find_key()?;
         let Self { carry, pause_sockets, store, finish_within, idle_after, max_keys, .. } = self;
+        let lifetime = read_lifetime("expire_after", self.expire_after)?;
         let gate = GateSettings {
             health: self.health.map(|Text(check)| check),
             host_header: self.host_header.map(|Text(host)| host),
@@ -240,7 +245,7 @@ impl ServiceFile {
                 store,
                 state: self.state,
             },
-            limits: LimitOptions { finish_within, idle_after, max_keys },
+            limits: LimitOptions { finish_within, idle_after, max_keys, lifetime },
         };
 
         let kind = if self.linked {
@@ -250,7 +255,11 @@ impl ServiceFile {
             check_key(&key, gate.state.hook.is_some())?;
             check_finish_within("finish_within", finish_within)?;
             let has_cookie = self.session_cookie.is_some();
-            ServerKind::Gated(gate.state.clone().into_policy(has_cookie, Spelling::Fields)?)
+            let policy = gate.state.clone().into_policy(has_cookie, Spelling::Fields)?;
+            if lifetime.is_some() {
+                check_can_expire("expire_after", &policy)?;
+            }
+            ServerKind::Gated(policy)
         };
 
         Ok(Service {
@@ -328,6 +337,9 @@ mod tests {
             ("job: a, key: json(/id)", "it reads no bodies"),
             ("job: a, key: host, hook: h", "give a plain path"),
             ("job: a, key: host, carry: true", "needs a hook"),
+            ("job: a, key: host, hook: /h, expire_after: 0s", "1 second to 100 years"),
+            ("job: a, key: host, expire_after: 30d", "expire_after needs a hook"),
+            ("job: a, key: host, linked: true, expire_after: 30d", "expire_after"),
             ("job: a, key: host, pause_sockets: true", "needs carry"),
             ("job: a, key: host, store: true", "store needs a hook"),
             (

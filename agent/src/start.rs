@@ -189,6 +189,8 @@ mod tests {
             ("--gate 127.0.0.1:1 --key json(/id) -- x", "it reads no bodies"),
             ("--gate 127.0.0.1:1 --key first(cookie:s,client) -- x", "a proxy's client"),
             ("--gate 127.0.0.1:1 --key path:0/path:1 --hook /h -- x", "the grouped key"),
+            ("--gate 127.0.0.1:1 --key path:0 --expire-after 1d -- x", "needs a hook"),
+            ("--gate 127.0.0.1:1 --key path:0 --expire-after 0s -- x", "1 second to 100 years"),
             ("--gate 127.0.0.1:1 --key path:0 --finish-within 0s -- x", "give 1s to 24h"),
             ("--gate 127.0.0.1:1 --key path:0 --on-move keep -- x", "does not go with --gate"),
             ("--gate 127.0.0.1:1 --key path:0 --for https://a:1 -- x", "without TLS"),

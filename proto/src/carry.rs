@@ -6,6 +6,7 @@ use bytes::Bytes;
 use mandoline_core::model::hand_off::HandOffId;
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::slice::Slice;
+use mandoline_core::model::wall_time::WallTime;
 use mandoline_core::owner::stamp::Stamp;
 use prost::Message as _;
 
@@ -45,6 +46,8 @@ pub struct CarriedKey {
     /// Whether the owner cannot reach the store. The bytes may then have changes beyond that
     /// version, and the store may have another one.
     pub is_unflushed: bool,
+    /// The state's last change, if it expires and the owner has no store.
+    pub changed_at: Option<WallTime>,
 }
 
 /// What the next owner has done with a batch.
@@ -85,8 +88,9 @@ impl CarriedKey {
     /// Returns the most bytes that the key takes in an encoded batch.
     pub fn wire_bytes(&self) -> usize {
         // The hash takes nine, and three tags with their lengths take at most six each. A version
-        // takes 24, and two for its tag and length. The flag takes two.
-        self.row_key.len() + self.state.len() + 29 + self.version.map_or(0, |_| 26)
+        // takes 24, and two for its tag and length. The flag takes two, and a date at most eleven.
+        let optional = self.version.map_or(0, |_| 26) + self.changed_at.map_or(0, |_| 11);
+        self.row_key.len() + self.state.len() + 29 + optional
     }
 }
 
@@ -96,7 +100,7 @@ values! {
 }
 message!(CarryOffer = CarryOffer { batch, ranges, bytes });
 message!(CarriedBatch = CarriedBatch { keys });
-message!(CarriedKey = CarriedKey { hash, row_key, state, version, is_unflushed });
+message!(CarriedKey = CarriedKey { hash, row_key, state, version, is_unflushed; changed_at = changed_at_ms });
 message!(CarryReceipt = CarryReceipt { tried, refused });
 message!(CarryRefusal = CarryRefusal { index, why });
 
@@ -121,6 +125,7 @@ mod tests {
             state: vec![0xff; length].into(),
             version: (length != 1).then_some(Stamp { count: length as u64, ..Stamp::ZERO }),
             is_unflushed: length > 1,
+            changed_at: (length > 0).then_some(WallTime::from_millis(u64::MAX)),
         };
         for lengths in [&[][..], &[0], &[1, 0, 3 << 20]] {
             let batch = CarriedBatch { keys: lengths.iter().copied().map(key).collect() };

@@ -35,6 +35,7 @@ async fn a_gate_has_probes_and_metrics() {
         ("answers_cut", "counter"),
         ("hook_failures", "counter"),
         ("keys_carried", "counter"),
+        ("keys_expired", "counter"),
         ("keys_loaded", "gauge"),
         ("keys_lost", "counter"),
         ("servers", "gauge"),

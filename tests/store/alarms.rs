@@ -171,7 +171,7 @@ async fn a_former_owners_late_save_and_an_outage_of_the_store_lose_no_alarm() {
     let mut state = Vec::new();
     ciborium::into_writer(&timer(SystemTime::UNIX_EPOCH), &mut state).unwrap();
     let alarm = RowAlarm::At(WallTime::ZERO);
-    let late = Row { version: stamp(0, 2), state: state.into(), alarm };
+    let late = Row { version: stamp(0, 2), state: state.into(), alarm, saved_at: None };
     assert_eq!(link.save(&job(), b"late", late).await, Ok(true));
     link.set_broken(true);
     service.advance(16 * SECOND).await;

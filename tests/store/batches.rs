@@ -39,6 +39,7 @@ async fn check_batches(database: &Database) {
             version: stamp(2, number),
             state: vec![number as u8; *size].into(),
             alarm: RowAlarm::None,
+            saved_at: None,
         }
     };
 

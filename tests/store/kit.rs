@@ -4,7 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use mandoline::key_engine::{DatabaseIdentity, ListedAlarm, Row, Stamp, Store, StoreNews};
+use mandoline::key_engine::{
+    DatabaseIdentity, ListedAlarm, ListedRow, OldRows, Row, RowExpiry, Stamp, Store, StoreNews,
+    WallTime,
+};
 use mandoline::keyed::{Error, Keyed, Value};
 use mandoline::testing::TestService;
 use mandoline::{Generation, JobName, Slice};
@@ -257,6 +260,23 @@ impl Store for Link {
         after: &ListedAlarm,
     ) -> Result<Vec<ListedAlarm>, String> {
         self.database()?.alarms_after(job, after).await
+    }
+
+    async fn old_rows(
+        &self,
+        job: &JobName,
+        first: &[u8],
+        cutoff: WallTime,
+    ) -> Result<OldRows, String> {
+        self.database()?.old_rows(job, first, cutoff).await
+    }
+
+    async fn expire(&self, job: &JobName, rows: &[RowExpiry]) -> Result<u64, String> {
+        self.database()?.expire(job, rows).await
+    }
+
+    async fn rows_from(&self, job: &JobName, first: &[u8]) -> Result<Vec<ListedRow>, String> {
+        self.database()?.rows_from(job, first).await
     }
 
     async fn poll(&self, job: &JobName) -> Result<StoreNews, String> {

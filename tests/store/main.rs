@@ -10,6 +10,7 @@ mod formats;
 mod bulk;
 mod maps;
 mod alarms;
+mod expiry;
 mod stored_values;
 mod responses;
 mod postgres;

@@ -50,7 +50,8 @@ async fn a_crash_of_the_server_fails_no_request_and_loses_no_asynchronous_commit
     server.start(&lazy);
     let database = bound(&url_of(server.port())).await;
     database.claim(&job(), b"quiet", stamp(1, 1)).await.unwrap();
-    let row = Row { version: stamp(1, 2), state: "state".into(), alarm: RowAlarm::None };
+    let row =
+        Row { version: stamp(1, 2), state: "state".into(), alarm: RowAlarm::None, saved_at: None };
     assert_eq!(database.save(&job(), b"quiet", row).await, Ok(true));
     server.crash();
 

@@ -23,7 +23,12 @@ with_both_databases!(
 );
 
 pub(crate) fn row(version: Stamp, state: &str) -> Row {
-    Row { version, state: Bytes::copy_from_slice(state.as_bytes()), alarm: RowAlarm::None }
+    Row {
+        version,
+        state: Bytes::copy_from_slice(state.as_bytes()),
+        alarm: RowAlarm::None,
+        saved_at: None,
+    }
 }
 
 async fn a_row_refuses_lower_stamps(place: &Place) {
@@ -69,7 +74,12 @@ async fn keys_and_states_stay_data(place: &Place) {
                 .state
                 .is_empty()
         );
-        let row = Row { version: stamp(1, 2), state: state_of(key), alarm: RowAlarm::None };
+        let row = Row {
+            version: stamp(1, 2),
+            state: state_of(key),
+            alarm: RowAlarm::None,
+            saved_at: None,
+        };
         assert!(database.save(&job(), key.as_bytes(), row).await.unwrap());
     }
     for key in keys {
@@ -108,7 +118,7 @@ async fn a_job_belongs_to_one_cluster(place: &Place) {
 
 async fn only_old_empty_rows_are_deleted(place: &Place) {
     let database = bound(&place.url()).await;
-    let write = async |key, state| {
+    let write = async |key: &str, state| {
         database.claim(&job(), key.as_bytes(), stamp(1, 1)).await.unwrap();
         database.save(&job(), key.as_bytes(), row(stamp(1, 2), state)).await.unwrap();
     };
@@ -137,10 +147,10 @@ async fn a_deletion_needs_a_request_and_a_high_stamp(place: &Place) {
         owner.carry_out(&job(), b"key", stamp, None).await.unwrap();
         operator.state(&job(), "key").await.unwrap().is_none()
     };
-    assert_eq!(owner.poll(&job()).await.unwrap().deletions, [""; 0]);
+    assert_eq!(owner.poll(&job()).await.unwrap().deletions, [b""; 0]);
 
     operator.request_change(&job(), "key", b"").await.unwrap();
-    assert_eq!(owner.poll(&job()).await.unwrap().deletions, ["key"]);
+    assert_eq!(owner.poll(&job()).await.unwrap().deletions, [b"key"]);
     assert_eq!(operator.withdraw_change(&job(), "key").await, Ok(true));
     assert!(!is_deleted_by(stamp(2, 3)).await);
 

@@ -11,7 +11,9 @@ use mandoline_config_values::units::HumanDuration;
 use mandoline_core::model::user_error::UserError;
 use mandoline_upstream::session_cookie::SessionCookie;
 
-use crate::gate::config::{GateConfig, LimitOptions, check_finish_within, check_key};
+use crate::gate::config::{
+    GateConfig, LimitOptions, check_can_expire, check_finish_within, check_key, read_lifetime,
+};
 use crate::gate::tls::TlsMode;
 use crate::hook_target::HookTarget;
 use crate::service::GateFields;
@@ -115,7 +117,7 @@ pub(super) struct GateArgs {
     /// WebSocket upgrade of the key. Otherwise the caller gets 502.
     ///
     /// The job must be exclusive, and all its gates need this option. Evicting an idle key would
-    /// lose its state, so keys stay in memory unless you give --idle-after.
+    /// lose its state, so keys stay in memory unless you give --expire-after or --idle-after.
     #[arg(long, env = "MANDOLINE_GATE_CARRY")]
     carry: bool,
     /// With --carry, copy a key's state before closing its WebSockets and event streams [default:
@@ -170,6 +172,13 @@ pub(super) struct GateArgs {
     /// --carry and no store]
     #[arg(long, env = "MANDOLINE_GATE_IDLE_AFTER", value_name = "DURATION")]
     idle_after: Option<HumanDuration>,
+    /// Delete a key's state once it has not changed for this long, such as 30d [default: never]
+    ///
+    /// Reads and moves do not renew a key. A key stays while it has an alarm, or an open request or
+    /// socket. The hook needs the handlers that --carry describes. Give all gates of the job the
+    /// same value.
+    #[arg(long, env = "MANDOLINE_GATE_EXPIRE_AFTER", value_name = "DURATION")]
+    expire_after: Option<HumanDuration>,
     /// The largest number of keys that the server may have loaded [default: 100000]
     ///
     /// At 90 % of the limit, the gate starts asking the hook to evict the least recently used keys.
@@ -203,7 +212,11 @@ impl GateArgs {
         let state = flags.or(file.state).into_policy(cookie.is_some(), Spelling::Flags)?;
         check_key(&key, state.hook().is_some())?;
         check_finish_within("--finish-within", finish_within)?;
-        let limits = LimitOptions { finish_within, idle_after, max_keys }.or(file.limits);
+        let lifetime = read_lifetime("--expire-after", self.expire_after)?;
+        let limits = LimitOptions { finish_within, idle_after, max_keys, lifetime }.or(file.limits);
+        if limits.lifetime.is_some() {
+            check_can_expire("--expire-after", &state)?;
+        }
         Ok(Some(GateConfig {
             listen,
             tls: self.gate_tls,
@@ -225,6 +238,8 @@ impl GateArgs {
             "--key and --hook"
         } else if self.carry || self.store || self.pause_sockets == Some(true) {
             "--carry, --store and --pause-sockets"
+        } else if self.expire_after.is_some() {
+            "--expire-after and --hook"
         } else if self.state.is_some() {
             "--state and --key"
         } else if self.gate_tls.is_some() || !self.subscriptions.is_empty() {

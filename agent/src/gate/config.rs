@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use http::uri::Authority;
 use mandoline::http::key::{KeyFrom, KeyInput};
+use mandoline::key_engine::Lifetime;
 use mandoline_config_values::units::HumanDuration;
 use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::UserError;
@@ -59,6 +60,8 @@ pub(crate) struct GateLimits {
     /// `Duration::MAX` if no key ever counts as idle.
     pub(crate) idle_after: Duration,
     pub(crate) max_keys: usize,
+    /// `None` if no state expires.
+    pub(crate) lifetime: Option<Lifetime>,
 }
 
 /// The limits that the user has given, by flags or in a service file.
@@ -67,6 +70,7 @@ pub(crate) struct LimitOptions {
     pub(crate) finish_within: Option<HumanDuration>,
     pub(crate) idle_after: Option<HumanDuration>,
     pub(crate) max_keys: Option<NonZeroUsize>,
+    pub(crate) lifetime: Option<Lifetime>,
 }
 
 impl LimitOptions {
@@ -76,6 +80,7 @@ impl LimitOptions {
             finish_within: self.finish_within.or(file.finish_within),
             idle_after: self.idle_after.or(file.idle_after),
             max_keys: self.max_keys.or(file.max_keys),
+            lifetime: self.lifetime.or(file.lifetime),
         }
     }
 
@@ -91,6 +96,7 @@ impl LimitOptions {
             finish_within: self.finish_within.map_or(finish_within, |given| given.0),
             idle_after: self.idle_after.map_or(idle_after, |given| given.0),
             max_keys: self.max_keys.map_or(DEFAULT_MAX_KEYS, NonZeroUsize::get),
+            lifetime: self.lifetime,
         }
     }
 }
@@ -104,6 +110,26 @@ pub(crate) fn check_finish_within(
         Some(value) => Err(UserError::new(format!("{name} is {value}")).try_this("give 1s to 24h")),
         None => Ok(()),
     }
+}
+
+/// Reads the value of the option with this name.
+pub(crate) fn read_lifetime(
+    name: &str,
+    value: Option<HumanDuration>,
+) -> Result<Option<Lifetime>, UserError> {
+    let Some(value) = value else { return Ok(None) };
+    let invalid = |why| UserError::new(format!("{name} is {value}")).because(why);
+    value.0.try_into().map(Some).map_err(invalid)
+}
+
+/// Checks that a gate with this policy can follow the option with this name, and delete old state.
+pub(crate) fn check_can_expire(name: &str, state: &StatePolicy) -> Result<(), UserError> {
+    if state.carries() || matches!(state, StatePolicy::ByHook(_)) {
+        return Ok(());
+    }
+    Err(UserError::new(format!("{name} needs a hook with the handlers GET and PUT"))
+        .because("the gate can delete only state that it saves or carries")
+        .try_this("remove the setting, or add the handlers that docs/gate.md describes"))
 }
 
 /// Checks that a gate can find this key, and name it to a hook.

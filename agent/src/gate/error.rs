@@ -63,7 +63,7 @@ pub(super) enum GateError {
     #[error("only the gate sends the header mandoline-mark: leave it out")]
     ForgedMark,
     #[error(
-        "the server has as many keys with state as it may have, so it takes no new one: raise --max-keys, add a server, or let keys expire by --idle-after"
+        "the server has as many keys with state as it may have, so it takes no new one: raise --max-keys, add a server, or let keys expire by --expire-after"
     )]
     Full,
     #[error(

@@ -64,7 +64,7 @@ use tracing::warn;
 use crate::child::tree::ProcessTree;
 use crate::gate::admission::AdmissionRules;
 use crate::gate::backends::Backend;
-use crate::gate::config::GateLimits;
+use crate::gate::config::{GateLimits, check_can_expire};
 use crate::gate::contract::{Unfit, check_handlers, check_marker, has_handlers};
 use crate::gate::exposure::{check_address, check_is_private};
 use crate::gate::forward::ServerClient;
@@ -176,6 +176,9 @@ impl Gate {
             refuse_several_workers(tree, self.server()).await.map_err(Unfit::Refused)?;
         }
         let policy = policy?;
+        if self.setup.config.limits.lifetime.is_some() {
+            check_can_expire("--expire-after", &policy).map_err(Unfit::Refused)?;
+        }
         check_marker(handlers, policy.carries()).await?;
         self.setup.settle(policy, assigners).await.map_err(Unfit::Refused)?;
         self.make_engine();
@@ -423,9 +426,16 @@ fn engine_config(setup: &GateSetup, SettledState { policy, store }: &SettledStat
         time_per_key: MOVE_TIME_PER_KEY,
         store: store.clone().map(|database| Arc::new(database) as _),
     });
-    let GateLimits { max_keys, idle_after, .. } = config.limits;
+    let GateLimits { max_keys, idle_after, lifetime, .. } = config.limits;
     let limit = KeyLimit::Evict { max_keys, idle_after };
-    EngineConfig { limit, limit_name: "--max-keys", has_public_keys: config.key.is_public(), carry }
+    EngineConfig {
+        limit,
+        limit_name: "--max-keys",
+        has_public_keys: config.key.is_public(),
+        carry,
+        expiry: lifetime.map(|lifetime| (None, lifetime)).into_iter().collect(),
+        clock: WallClock::default(),
+    }
 }
 
 /// The server's part in a reload.

@@ -30,6 +30,11 @@ const SHORT_PAUSE: Duration = Duration::from_millis(100);
 pub const RINGS_MAX: usize = 128;
 /// An alarm is overdue after this time. Most moves and failovers take less.
 const OVERDUE_AFTER: Duration = Duration::from_secs(10);
+/// So many overdue alarms may always ring. More begin only while fewer keys than this are being
+/// loaded or saved, so a request finds a short queue, while slow handlers still get all places.
+const OVERDUE_RINGS: usize = 16;
+/// The time between two of those further rings, in which the last one reaches the store.
+pub const OVERDUE_PAUSE: Duration = Duration::from_millis(1);
 /// With a store, the schedule has at most this many pages of rows, and the alarms that have failed.
 const PAGES_MAX: usize = 20;
 
@@ -58,6 +63,8 @@ pub struct AlarmSchedule {
     ringing: BTreeMap<NamedKey, Ring>,
     /// `None` without a store.
     window: Option<RowWindow>,
+    /// When an overdue alarm has last had a turn beyond [`OVERDUE_RINGS`].
+    last_turn: WallTime,
 }
 
 #[derive(Clone, Copy)]
@@ -102,6 +109,11 @@ impl AlarmSchedule {
         }
     }
 
+    /// Returns false if a key in memory has no alarm. Only for a schedule without a store.
+    pub fn has_alarm(&self, key: &NamedKey) -> bool {
+        self.waiting.contains_key(key) || self.ringing.contains_key(key)
+    }
+
     /// Returns the time of the next ring.
     pub fn deadline(&self) -> Option<WallTime> {
         self.next_rings().map(|(at, _)| *at).min()
@@ -118,6 +130,16 @@ impl AlarmSchedule {
             failing_keys: failing.take(LISTED_KEYS_MAX).map(|(key, _)| key.hash).collect(),
             overdue: overdue.count() as u64,
         }
+    }
+
+    /// Returns false if the next ring is overdue, and has to wait for [`OVERDUE_PAUSE`] so that
+    /// requests go first. `busy_keys` are being loaded or saved, for whatever reason.
+    pub fn take_turn(&mut self, now: WallTime, busy_keys: usize) -> bool {
+        let is_overdue = self.first_rings.first().is_some_and(|(at, _)| *at + OVERDUE_AFTER <= now);
+        if !is_overdue || self.ringing.len() < OVERDUE_RINGS {
+            return true;
+        }
+        busy_keys < OVERDUE_RINGS && std::mem::replace(&mut self.last_turn, now) != now
     }
 
     /// Begins the next ring that is due.

@@ -20,7 +20,8 @@
 //! users. `unloading` takes keys out of the application's memory, and `room` probes for keys that
 //! have no state. `sending` and `receiving` are the two sides of a move that carries state, and
 //! `sockets` copies a key before its sockets close. `spares` lets keys outlast a bad release, and
-//! `saving` lets them outlast any crash, by a store. The driver is `key_engine` in `router-lib`.
+//! `saving` lets them outlast any crash, by a store. `expiring` deletes old state. The driver is
+//! `key_engine` in `router-lib`.
 
 mod conditions;
 mod stored_key;
@@ -33,6 +34,7 @@ mod room;
 mod sending;
 mod sockets;
 mod receiving;
+mod expiring;
 mod call_pace;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,6 +45,7 @@ use crate::model::key_hash::SliceKey;
 use crate::model::slice::Slice;
 use crate::model::time::Time;
 use crate::model::work_report::MovedKeys;
+use crate::owner::expiry::Expiry;
 use crate::owner::key_table::entry::{EntryIndex, KeyEntry, KeyState};
 use crate::owner::key_table::room::RoomSearch;
 use crate::owner::key_table::saving::StoreQueues;
@@ -138,6 +141,7 @@ pub struct KeyTable<S> {
     store_queues: StoreQueues,
     /// Whether the application's state can change without the table's knowledge.
     has_hidden_changes: bool,
+    expiry: Expiry,
     /// The ranges for which a batch has begun, and which the task has not lost since.
     sending: Vec<Slice>,
     /// The generations of the hand-offs in which a next owner may have got state.
@@ -162,6 +166,7 @@ impl<S: Clone> KeyTable<S> {
             spares: Spares::new(0),
             store_queues: StoreQueues::default(),
             has_hidden_changes: false,
+            expiry: Expiry::default(),
             sending: Vec::new(),
             offered_in: BTreeSet::new(),
             receiving: Vec::new(),
@@ -179,6 +184,7 @@ impl<S: Clone> KeyTable<S> {
     pub fn leave(&mut self, now: Time, key: &NamedKey) -> bool {
         let Some(entry) = self.keys.get_mut(key) else { return false };
         entry.last_used = now;
+        entry.age.iter_mut().for_each(|age| age.was_used = true);
         self.index.remove_user(key, entry);
         if entry.users() > 0 {
             return false;

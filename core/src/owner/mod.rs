@@ -3,6 +3,8 @@
 
 pub mod stamp;
 pub mod named_key;
+pub mod remembered;
+pub mod expiry;
 pub mod store;
 pub mod row_layout;
 pub mod store_backlog;

@@ -28,6 +28,8 @@ pub const SMALL_STATE_MAX_BYTES: usize = 256 << 10;
 pub const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most alarms that one statement lists: 1 MB if all keys are as long as they may be.
 pub const ALARM_PAGE_ROWS: usize = 1_000;
+/// The most rows or keys that one step of a search for old state reads.
+pub const EXPIRY_PAGE_ROWS: usize = 1_000;
 /// The latest time of an alarm, because databases have no unsigned numbers.
 pub const LAST_ALARM: WallTime = WallTime::from_millis(i64::MAX as u64);
 
@@ -75,6 +77,23 @@ pub trait Store: Send + Sync + 'static {
         after: &ListedAlarm,
     ) -> Result<Vec<ListedAlarm>, String>;
 
+    /// Reads up to [`EXPIRY_PAGE_ROWS`] rows by their keys, beginning at `first`. Returns those
+    /// with state and without an alarm whose last save was before `cutoff`.
+    async fn old_rows(
+        &self,
+        job: &JobName,
+        first: &[u8],
+        cutoff: WallTime,
+    ) -> Result<OldRows, String>;
+
+    /// Saves an empty state in each of these rows, unless it has another version or a higher stamp,
+    /// or the job is not bound to the stamp's cluster. Returns their number.
+    async fn expire(&self, job: &JobName, rows: &[RowExpiry]) -> Result<u64, String>;
+
+    /// Returns a page of rows in the order of their keys, beginning at `first`. Only the page after
+    /// the last row is empty.
+    async fn rows_from(&self, job: &JobName, first: &[u8]) -> Result<Vec<ListedRow>, String>;
+
     /// Asks what has happened to the database, and what operators want.
     async fn poll(&self, job: &JobName) -> Result<StoreNews, String>;
 
@@ -114,6 +133,40 @@ pub struct Row {
     pub state: Bytes,
     /// The time at which that state wants to be woken.
     pub alarm: RowAlarm,
+    /// Only in a save: the date by the task's clock. The row's age counts from this or from the
+    /// database's own date, whichever is later, so a task with a slow clock shortens no lifetime.
+    pub saved_at: Option<WallTime>,
+}
+
+/// The old rows of one page.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OldRows {
+    /// The rows.
+    pub rows: Vec<OldRow>,
+    /// Where the next page begins, unless this is the last one.
+    pub next: Option<Vec<u8>>,
+}
+
+/// A row whose state may have expired.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OldRow {
+    /// Its key.
+    pub key: NamedKey,
+    /// The stamp of its last save.
+    pub version: Stamp,
+    /// That save was not later than this.
+    pub saved_at: WallTime,
+}
+
+/// The deletion of an expired state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RowExpiry {
+    /// Its key.
+    pub key: NamedKey,
+    /// The version that was found to be old.
+    pub version: Stamp,
+    /// The stamp of the deletion.
+    pub stamp: Stamp,
 }
 
 /// The alarm of a row.
@@ -135,6 +188,17 @@ pub struct ListedAlarm {
     pub time: WallTime,
     /// The row's key.
     pub key: Bytes,
+}
+
+/// A row in the list of all keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ListedRow {
+    /// The row's key.
+    pub key: Vec<u8>,
+    /// A key that was only read, or is deleted, has none.
+    pub has_state: bool,
+    /// When its alarm is due.
+    pub alarm: Option<WallTime>,
 }
 
 impl RowAlarm {

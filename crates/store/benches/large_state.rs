@@ -52,7 +52,11 @@ async fn compare() -> Outcome {
             let version = Stamp { token: TOKEN, count };
             assert!(
                 database
-                    .save(&job, key.as_bytes(), Row { version, state, alarm: RowAlarm::None })
+                    .save(
+                        &job,
+                        key.as_bytes(),
+                        Row { version, state, alarm: RowAlarm::None, saved_at: None }
+                    )
                     .await?
             );
         }

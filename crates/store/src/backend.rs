@@ -9,6 +9,8 @@
 //! `stamp` is that of the last claim or save, and `version` that of the last save. A claim leaves
 //! `version` alone, so an owner can tell whether the row is older or newer than its own copy.
 //! `row_layout` in `core` explains the next three columns. `alarm` is in milliseconds since 1970.
+//! `used_at` is the time of the last save, from which expiry counts. Only in a row without state
+//! does a claim renew it, because such a row is deleted a day after its last statement.
 //!
 //! `mandoline store delete` and `put` use a fourth table, `mandoline_deletions`, with the `job` and
 //! `key` of each request, and the time at which it `expires`. In format 2 it also has the
@@ -24,6 +26,7 @@ use mandoline_core::owner::stamp::Stamp;
 
 use crate::bulk_statements::BulkStatements;
 use crate::error::Error;
+use crate::expiry_statements::ExpiryStatements;
 use crate::format::Format;
 use crate::row_statement::{BatchResult, Check, Claim, PackedRow, RowRequest, Save};
 
@@ -56,7 +59,7 @@ pub(crate) struct Poll {
 
 /// One kind of database. A method that returns has committed its statement durably.
 #[async_trait::async_trait]
-pub(crate) trait Backend: BulkStatements + Send + Sync + 'static {
+pub(crate) trait Backend: BulkStatements + ExpiryStatements + Send + Sync + 'static {
     /// Returns true if the database is a file of this host.
     fn is_local(&self) -> bool;
 

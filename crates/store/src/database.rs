@@ -12,12 +12,16 @@ use mandoline_core::model::wall_time::WallTime;
 use mandoline_core::owner::named_key::NamedKey;
 use mandoline_core::owner::row_layout::{RowContent, SaveVerdict};
 use mandoline_core::owner::stamp::Stamp;
-use mandoline_core::owner::store::{ListedAlarm, Row, Store, StoreNews, URL_VARIABLE};
+use mandoline_core::owner::store::{
+    ListedAlarm, ListedRow, OldRows, Row, RowExpiry, Store, StoreNews, URL_VARIABLE,
+};
 use tokio::sync::Semaphore;
 
 use crate::backend::{Backend, DELETE_ROWS_MAX, LOCKED, Poll, SAMPLE_STATE_MAX_BYTES};
 use crate::batcher::Batcher;
+use crate::bulk_statements::RowHead;
 use crate::error::Error;
+use crate::expiry_statements::read_page;
 use crate::format::{Format, KnownFormat};
 use crate::packing::Packer;
 use crate::row_statement::{Check, Claim, PackedRow, RowRequest, Save, read_time};
@@ -346,7 +350,8 @@ impl Database {
             let (RowContent::Plain(bytes) | RowContent::Base(bytes) | RowContent::Patch(_, bytes)) =
                 &content;
             let state_bytes = bytes.len();
-            let save = Save { stamp: row.version, content, alarm: row.alarm };
+            let saved_at = row.saved_at.unwrap_or_default().as_millis().cast_signed();
+            let save = Save { stamp: row.version, content, saved_at, alarm: row.alarm };
             saves.run(job, request(key, state_bytes, save))
         };
         let content = match self.format() {
@@ -425,6 +430,31 @@ impl Store for Database {
         let list =
             |(time, key): (i64, Vec<u8>)| ListedAlarm { time: read_time(time), key: key.into() };
         Ok(as_text(rows)?.into_iter().map(list).collect())
+    }
+
+    async fn old_rows(
+        &self,
+        job: &JobName,
+        first: &[u8],
+        cutoff: WallTime,
+    ) -> Result<OldRows, String> {
+        let page = self.backend.old_rows(job.as_str(), first, cutoff.as_millis().cast_signed());
+        Ok(read_page(&as_text(page.await)?))
+    }
+
+    async fn expire(&self, job: &JobName, rows: &[RowExpiry]) -> Result<u64, String> {
+        as_text(self.backend.expire(job.as_str(), rows).await)
+    }
+
+    async fn rows_from(&self, job: &JobName, first: &[u8]) -> Result<Vec<ListedRow>, String> {
+        as_text(self.check_is_whole(job).await)?;
+        let heads = as_text(self.backend.heads_from(job.as_str(), first).await)?;
+        let list = |(key, bytes, alarm): RowHead| ListedRow {
+            key,
+            has_state: bytes > 0,
+            alarm: alarm.map(read_time),
+        };
+        Ok(heads.into_iter().map(list).collect())
     }
 
     async fn poll(&self, job: &JobName) -> Result<StoreNews, String> {

@@ -25,6 +25,7 @@ mod format;
 mod row_statement;
 mod packing;
 mod bulk_statements;
+mod expiry_statements;
 mod backend;
 mod batcher;
 #[cfg(feature = "postgres")]

@@ -103,7 +103,7 @@ impl Packer {
         let PackedRow { version, columns, alarm } = row;
         let base_name = columns.base;
         let (base, patch) = match columns.into_layout(version)? {
-            RowLayout::Plain(state) => return Some(Row { version, state, alarm }),
+            RowLayout::Plain(state) => return Some(Row { version, state, alarm, saved_at: None }),
             RowLayout::Base(base) => (base, None),
             RowLayout::Patched(base, patch) => (base, Some(patch)),
         };
@@ -121,7 +121,7 @@ impl Packer {
                 None => Some(base),
             }
         });
-        Some(Row { version, state: state.await?.into(), alarm })
+        Some(Row { version, state: state.await?.into(), alarm, saved_at: None })
     }
 
     /// All keys of a task may share one thread, so the work for a large state gets another.

@@ -30,6 +30,8 @@ pub(crate) struct Claim(pub(crate) Stamp);
 pub(crate) struct Save {
     pub(crate) stamp: Stamp,
     pub(crate) content: RowContent<Bytes>,
+    /// `Row::saved_at`, in milliseconds since 1970, or zero.
+    pub(crate) saved_at: i64,
     pub(crate) alarm: RowAlarm,
 }
 

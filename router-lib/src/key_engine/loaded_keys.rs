@@ -19,9 +19,10 @@ use mandoline_core::model::slice::Slice;
 use mandoline_core::model::time::Time;
 use mandoline_core::model::wall_time::WallTime;
 use mandoline_core::model::work_report::{LossCause, MovedKeys, StayReason, StayingKey};
+use mandoline_core::owner::expiry::Expiry;
 use mandoline_core::owner::key_table::{
-    KeyLimit, KeyReport, KeyRight, KeyTable, NamedKey, SocketStep, StateHome, StoreLane, TableFull,
-    UnloadCall, UnloadReason,
+    KeyLimit, KeyReport, KeyRight, KeyTable, NamedKey, SocketStep, StateDigest, StateHome,
+    StoreLane, TableFull, UnloadCall, UnloadReason,
 };
 use mandoline_core::owner::stamp::Stamp;
 use mandoline_plumbing::lock::lock;
@@ -37,6 +38,7 @@ use crate::key_engine::heavy_keys::KeyRankings;
 use crate::key_engine::status::TaskStatus;
 use crate::key_engine::store_backlogs::StoreBacklogs;
 use crate::key_engine::store_health::StoreHealth;
+use crate::key_engine::wall_clock::WallClock;
 
 /// The interval of the search for idle keys, and for keys whose call is due again.
 const SWEEP_EVERY: Duration = Duration::from_millis(250);
@@ -58,6 +60,18 @@ pub(super) struct ExportedState {
     pub(super) version: Option<Stamp>,
     /// Whether their task could not ask the store, so that the version is only the last confirmed.
     pub(super) is_unflushed: bool,
+    /// Their last change, if they expire and their task has no store.
+    pub(super) changed_at: Option<WallTime>,
+}
+
+/// The part of an engine's settings that its table needs.
+pub(super) struct TableSettings {
+    pub(super) limit: KeyLimit,
+    pub(super) home: StateHome,
+    pub(super) limit_name: &'static str,
+    pub(super) has_public_keys: bool,
+    pub(super) expiry: Expiry,
+    pub(super) clock: WallClock,
 }
 
 /// The keys in the application's memory.
@@ -89,6 +103,9 @@ pub struct LoadedKeys {
     pub(super) backlogs: StoreBacklogs,
     pub(super) rankings: KeyRankings,
     pub(super) alarms: SetOnce<Alarms>,
+    pub(super) clock: WallClock,
+    /// Whether some state expires, and the table has its age because no store does.
+    has_ages: bool,
 }
 
 /// A user of a key. The key is not evicted until this is dropped.
@@ -121,8 +138,16 @@ impl KeyUse {
         self.keys.with(|table, _| table.clear_state(&self.key));
     }
 
-    /// Records the key's alarm after a change. Call this under that lock too.
+    /// Lets the lifetime of the key's state begin anew. With a store, its saves do that instead.
+    pub fn renew(&self) {
+        if self.keys.has_ages {
+            self.keys.with(|table, _| table.renew(self.keys.clock.now(), &self.key));
+        }
+    }
+
+    /// Records a change that counts, and the key's alarm after it. Call this under that lock too.
     pub fn note_alarm(&self, time: Option<WallTime>) {
+        self.renew();
         self.keys.note_alarm_in_memory(&self.key, time);
     }
 
@@ -190,7 +215,12 @@ impl KeyUse {
                 keys.rankings.note_size(key, state.bytes.len());
             }
             Err(ImportError::Unanswered(_)) => self.abandon(),
-            Ok(()) => self.note_alarm(keys.application.imported_alarm(key)),
+            Ok(()) => {
+                keys.note_alarm_in_memory(key, keys.application.imported_alarm(key));
+                let changed_at = state.changed_at.unwrap_or_else(|| keys.clock.now());
+                let digest = keys.age_digest(&state.bytes);
+                keys.with(|table, _| table.note_age(key, changed_at, digest));
+            }
             Err(ImportError::Refused(_)) => {}
         }
         result.map_err(|error| error.to_string())
@@ -215,17 +245,19 @@ impl LoadedKeys {
     pub(super) fn new(
         application: Arc<dyn Application>,
         status: Arc<TaskStatus>,
-        limit: KeyLimit,
-        home: StateHome,
-        limit_name: &'static str,
-        has_public_keys: bool,
+        settings: TableSettings,
     ) -> Self {
+        let TableSettings { limit, home, limit_name, has_public_keys, expiry, clock } = settings;
+        let has_ages = home == StateHome::Memory && expiry.pass_every().is_some();
         let mut table = KeyTable::new(limit, home);
+        table.set_expiry(expiry);
         if application.has_hidden_changes() {
             table.expect_hidden_changes();
         }
         Self {
             alarms: SetOnce::new(),
+            clock,
+            has_ages,
             application,
             status,
             limit_name,
@@ -249,6 +281,11 @@ impl LoadedKeys {
 
     pub(super) fn has_store(&self) -> bool {
         self.home == StateHome::Store
+    }
+
+    /// Returns the digest by which the table notices a hidden change of a state that can expire.
+    pub(super) fn age_digest(&self, state: &[u8]) -> Option<StateDigest> {
+        (self.has_ages && self.application.has_hidden_changes()).then(|| digest_of(state, None))
     }
 
     /// With a store, the schedule follows the commits instead, and outlasts evictions.

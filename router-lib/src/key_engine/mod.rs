@@ -9,7 +9,7 @@
 //! * A `Saver` *saves* each change in the job's database, the [`Store`]. It needs a carrier.
 //!
 //! The engine builds these parts, runs them, and admits requests. It also wakes the keys of an
-//! application that has *alarms*.
+//! application that has *alarms*, and deletes state that has *expired*.
 
 mod wall_clock;
 mod application;
@@ -21,6 +21,7 @@ mod heavy_keys;
 mod unanswered_loads;
 mod status;
 mod alarms;
+mod expiry_passes;
 mod loaded_keys;
 mod alarm_watch;
 mod application_end;
@@ -29,6 +30,7 @@ mod state_budget;
 mod saver;
 mod store_watch;
 mod ringing;
+mod expiring;
 mod permit;
 mod carry;
 
@@ -40,6 +42,9 @@ use tokio::runtime::Handle;
 use tracing::debug;
 
 use crate::key_engine::alarms::Alarms;
+use crate::key_engine::expiring::Expirer;
+use crate::key_engine::expiry_passes::ExpiryPasses;
+use crate::key_engine::loaded_keys::TableSettings;
 use crate::key_engine::ringing::Ringer;
 use crate::key_engine::saver::Saver;
 use crate::slicelet::{Builder, NotOwner};
@@ -47,21 +52,24 @@ use crate::slicelet::{Builder, NotOwner};
 pub use mandoline_core::model::database_identity::DatabaseIdentity;
 pub use mandoline_core::model::wall_time::WallTime;
 pub use mandoline_core::owner::alarms::RingEnd;
+pub use mandoline_core::owner::expiry::{Expiry, InvalidLifetime, Lifetime};
 pub use mandoline_core::owner::key_table::{
     Conditions, CopyVoid, Export, KeyLimit, NamedKey, Pressure, ServerState, StateDigest,
     TableFull, Ticket, UnloadReason,
 };
 pub use mandoline_core::owner::stamp::Stamp;
 pub use mandoline_core::owner::store::{
-    ListedAlarm, Row, RowAlarm, SMALL_STATE_MAX_BYTES, STATE_MAX_BYTES, STORE_TIMEOUT,
-    STORED_KEY_MAX_BYTES, Store, StoreNews,
+    ListedAlarm, ListedRow, OldRow, OldRows, Row, RowAlarm, RowExpiry, SMALL_STATE_MAX_BYTES,
+    STATE_MAX_BYTES, STORE_TIMEOUT, STORED_KEY_MAX_BYTES, Store, StoreNews,
 };
 
 pub use crate::key_engine::alarm_watch::AlarmWatch;
 pub use crate::key_engine::application::{
     Application, CALL_TIMEOUT, ExportError, HashedState, ImportError, Ownership,
 };
-pub use crate::key_engine::carry::{Carrier, CarryConfig, PeerGroup};
+pub use crate::key_engine::carry::{
+    AnswerCall, CALL_MAX_BYTES, CallError, Carrier, CarryConfig, PeerGroup,
+};
 #[cfg(feature = "drivers")]
 pub use crate::key_engine::job_store::open_job_store;
 pub use crate::key_engine::loaded_keys::{KeyUse, LoadedKeys};
@@ -82,6 +90,10 @@ pub struct EngineConfig {
     pub has_public_keys: bool,
     /// How state moves to other tasks. `None` if the application saves it when it evicts a key.
     pub carry: Option<CarryConfig>,
+    /// The kinds of key whose state expires. That needs `carry`.
+    pub expiry: Expiry,
+    /// The clock by which state expires.
+    pub clock: WallClock,
 }
 
 /// The keys of one application. Clones share it.
@@ -96,6 +108,7 @@ pub struct KeyEngine {
     keys: Arc<LoadedKeys>,
     carrier: Option<Carrier>,
     saver: Option<Arc<Saver>>,
+    expiry_passes: Option<Arc<ExpiryPasses>>,
 }
 
 impl KeyEngine {
@@ -105,25 +118,20 @@ impl KeyEngine {
         status: Arc<TaskStatus>,
         config: EngineConfig,
     ) -> Self {
-        let EngineConfig { limit, limit_name, has_public_keys, carry } = config;
+        let EngineConfig { limit, limit_name, has_public_keys, carry, expiry, clock } = config;
         let home = match &carry {
             Some(CarryConfig { store: Some(_), .. }) => StateHome::Store,
             Some(_) => StateHome::Memory,
             None => StateHome::SelfSaved,
         };
-        let keys = Arc::new(LoadedKeys::new(
-            application,
-            status,
-            limit,
-            home,
-            limit_name,
-            has_public_keys,
-        ));
+        let expiry_passes = ExpiryPasses::new(expiry.clone(), clock.clone()).map(Arc::new);
+        let settings = TableSettings { limit, home, limit_name, has_public_keys, expiry, clock };
+        let keys = Arc::new(LoadedKeys::new(application, status, settings));
         let saver = carry.as_ref().and_then(|CarryConfig { store, job, .. }| {
             Some(Arc::new(Saver::new(Arc::clone(&keys), store.clone()?, job.clone())))
         });
         let carrier = carry.map(|config| Carrier::new(&keys, saver.clone(), config));
-        Self { keys, carrier, saver }
+        Self { keys, carrier, saver, expiry_passes }
     }
 
     /// Returns the keys in the application's memory.
@@ -173,7 +181,10 @@ impl KeyEngine {
         let carry = OptionFuture::from(self.carrier.as_ref().map(|it| Box::pin(it.run())));
         let save = OptionFuture::from(self.saver.as_ref().map(|it| Box::pin(it.run())));
         let watch = OptionFuture::from(self.saver.as_ref().map(|it| Box::pin(it.watch_store())));
-        tokio::join!(self.keys.run(), carry, save, watch);
+        let expire = OptionFuture::from(self.expiry_passes.as_deref().map(|passes| {
+            Box::pin(Expirer { keys: &self.keys, passes, saver: self.saver.as_deref() }.run())
+        }));
+        tokio::join!(self.keys.run(), carry, save, watch, expire);
     }
 
     /// The part that has to follow the lease's clock, which is virtual in a test service.
@@ -211,10 +222,14 @@ impl KeyEngine {
         tokio::join!(ringer.run(ring), ringer.report());
     }
 
-    /// Waits until the alarms that are due now have rung, or have to wait.
+    /// Waits until the alarms that are due now have rung, or have to wait. Does the same for the
+    /// search for expired state.
     pub async fn until_alarms_have_rung(&self) {
         if let Some(alarms) = self.keys.alarms.get() {
             alarms.until_idle().await;
+        }
+        if let Some(passes) = &self.expiry_passes {
+            passes.until_idle().await;
         }
     }
 

@@ -6,7 +6,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -49,6 +49,7 @@ pub(super) struct Saver {
     pub(super) store: Arc<dyn Store>,
     pub(super) job: JobName,
     pub(super) loads: UnansweredLoads,
+    pub(super) running_chains: AtomicUsize,
     budget: StateBudget,
     retry_calls: Arc<Semaphore>,
     reload_log: LogThrottle,
@@ -89,6 +90,7 @@ impl Saver {
             store,
             job,
             loads: UnansweredLoads::default(),
+            running_chains: AtomicUsize::new(0),
             budget,
             retry_calls,
             reload_log: LogThrottle::default(),
@@ -149,6 +151,7 @@ impl Saver {
             reservation: self.budget.empty_reservation(),
             token: Generation::ZERO,
         };
+        self.running_chains.fetch_add(1, Ordering::Relaxed);
         let mut next = Some(first);
         let mut result = StepResult::Failed;
         while let Some(step) = next {
@@ -156,6 +159,7 @@ impl Saver {
             next = self.keys.with(|table, now| table.end_store_step(now, &chain.key, result));
         }
 
+        self.running_chains.fetch_sub(1, Ordering::Relaxed);
         self.keys.note_chain_end(&chain.key);
         drop(chain);
         if let Some(pause) = failure_pause.filter(|_| result == StepResult::Failed) {
@@ -228,7 +232,7 @@ impl Saver {
             let row_key = chain.key.row_key();
             let claim = self.store.claim(&self.job, &row_key, stamp);
             let row = self.while_needed(&chain.key, claim).await?;
-            let Some(Row { version, state, alarm }) = row else {
+            let Some(Row { version, state, alarm, .. }) = row else {
                 return Some(self.note_reload(&chain.key, "another task has claimed it"));
             };
             statement.commit(state.len());
@@ -309,10 +313,11 @@ impl Saver {
         let statement =
             chain.waiting_save.take().unwrap_or_else(|| self.keys.backlogs.saves.begin());
         let Chain { key, state, alarm, .. } = &*chain;
-        let alarms = self.keys.alarms.get();
+        let alarms = self.keys.alarms.get().filter(|_| self.keys.application.knows_alarm_of(key));
         let knows_alarm = alarms.is_some() || state.is_empty();
         let row_alarm = if knows_alarm { (*alarm).into() } else { RowAlarm::Kept };
-        let row = Row { version, state: state.clone(), alarm: row_alarm };
+        let saved_at = Some(self.keys.clock.now());
+        let row = Row { version, state: state.clone(), alarm: row_alarm, saved_at };
         self.keys.rankings.note_size(key, state.len());
         match self.while_needed(key, self.store.save(&self.job, &key.row_key(), row)).await {
             Some(true) => alarms.inspect(|alarms| alarms.set(key, *alarm)),

@@ -155,10 +155,10 @@ impl LoadedKeys {
     pub(super) async fn export(&self, key: &NamedKey) -> Result<Export<ExportedState>, String> {
         if !self.has_store() {
             return match self.application.export(key).await {
-                Ok(export) => Ok(export.map(|bytes| ExportedState {
-                    bytes,
-                    version: None,
-                    is_unflushed: false,
+                Ok(export) => Ok(export.map(|bytes| {
+                    let (date, digest) = (self.clock.now(), self.age_digest(&bytes));
+                    let changed_at = self.with(|table, _| table.changed_at(date, key, digest));
+                    ExportedState { bytes, version: None, is_unflushed: false, changed_at }
                 })),
                 Err(ExportError::Forgotten(_)) => {
                     self.change(|table, _| table.note_forgotten(key));
@@ -196,7 +196,8 @@ impl LoadedKeys {
         version: Option<Stamp>,
         is_unflushed: bool,
     ) -> Result<Export<ExportedState>, String> {
-        let state = |bytes| Export::State(ExportedState { bytes, version, is_unflushed });
+        let state =
+            |bytes| Export::State(ExportedState { bytes, version, is_unflushed, changed_at: None });
         match self.application.export(key).await {
             Ok(Export::Busy) => Ok(Export::Busy),
             Ok(Export::State(bytes)) if !bytes.is_empty() => Ok(state(bytes)),

@@ -56,6 +56,8 @@ pub struct KeyCounts {
     pub store_latency_micros: AtomicU64,
     /// The keys that had to return to their last saved state.
     pub reloaded_keys: AtomicU64,
+    /// The keys whose state has expired.
+    pub expired_keys: AtomicU64,
     moved_with_state: AtomicU64,
     moved_empty: AtomicU64,
 }

@@ -1,4 +1,4 @@
-//! The clock of alarms.
+//! The clock of alarms and of expiry.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

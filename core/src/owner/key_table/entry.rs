@@ -7,7 +7,8 @@ use std::sync::Arc;
 use crate::model::generation::Generation;
 use crate::model::slice::Slice;
 use crate::model::time::Time;
-use crate::owner::key_table::stored_key::StoredKey;
+use crate::model::wall_time::WallTime;
+use crate::owner::key_table::stored_key::{StateDigest, StoredKey};
 use crate::owner::key_table::{KeyLimit, StateHome};
 use crate::owner::named_key::NamedKey;
 
@@ -32,7 +33,7 @@ pub enum UnloadReason {
 pub(super) enum KeyState {
     /// The key's requests are admitted.
     Loaded,
-    /// The application is being asked whether the key has state.
+    /// The application is being asked whether the key has state, or whether that has changed.
     Probing,
     /// The application is told to evict the key as soon as the key has no users.
     Due(UnloadReason),
@@ -81,6 +82,19 @@ pub(super) struct KeyEntry {
     pub(super) probes_left: u8,
     /// The key's row in the store, from the key's first load or import until its eviction.
     pub(super) stored: Option<Box<StoredKey>>,
+    /// Set if the key's state expires in a table without a store, once its age is known.
+    pub(super) age: Option<Box<KeyAge>>,
+}
+
+/// The last change of a state whose only copy is in memory.
+#[derive(Clone, Copy)]
+pub(super) struct KeyAge {
+    /// The change was not later than this.
+    pub(super) changed_at: WallTime,
+    /// The state at that time, if the application hides its changes and has been asked.
+    pub(super) digest: Option<StateDigest>,
+    /// Whether the key has had a user since the last export.
+    pub(super) was_used: bool,
 }
 
 impl KeyEntry {
@@ -103,6 +117,7 @@ impl KeyEntry {
             is_state_confirmed: false,
             probes_left: UNCLEAR_PROBES_MAX,
             stored: None,
+            age: None,
         }
     }
 
@@ -172,9 +187,14 @@ impl KeyEntry {
         self.state == KeyState::Loaded && self.users == 0
     }
 
+    /// Returns true if the key has no user, and no abandoned handler either.
+    pub(super) fn is_quiet(&self, now: Time) -> bool {
+        self.is_unused() && !self.may_run_on(now)
+    }
+
     /// Returns true if the key may be empty, and no handler can give it state during a probe.
     pub(super) fn needs_probe(&self, now: Time) -> bool {
-        self.is_unused() && !self.is_state_confirmed && !self.may_run_on(now)
+        self.is_quiet(now) && !self.is_state_confirmed
     }
 
     /// Returns true if the key's room is about to be free. A key whose calls fail may stay for

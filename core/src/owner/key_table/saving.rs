@@ -396,7 +396,7 @@ impl StoreQueues {
         self.postponed.push(key);
     }
 
-    const fn next_count(&mut self) -> u64 {
+    pub(super) const fn next_count(&mut self) -> u64 {
         self.count += 1;
         self.count
     }

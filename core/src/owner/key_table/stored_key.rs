@@ -327,6 +327,11 @@ impl StoredKey {
         self.is_running() || self.needs_claim || self.changes.is_open() || self.checks.is_open()
     }
 
+    /// Returns true if the working copy may have a change that a row of this version lacks.
+    pub(super) fn is_ahead_of(&self, version: Stamp) -> bool {
+        self.has_work() || self.confirmed > version
+    }
+
     pub(super) const fn is_running(&self) -> bool {
         self.step.is_some()
     }

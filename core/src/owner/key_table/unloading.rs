@@ -227,6 +227,7 @@ impl<S: Clone> KeyTable<S> {
             // After a failed call the application may lack the key, so the store has to provide it.
             !is_busy && entry.stored.take().is_some()
         });
+        entry.age.take_if(|_| is_evicted);
         if let Some(stored) = &mut entry.stored {
             // The application works on the key, and the result has to be saved too.
             stored.end_flush();

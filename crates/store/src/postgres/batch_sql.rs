@@ -17,6 +17,9 @@ pub(super) const DURABLY: &str = "concat(
         WHEN 'error' THEN set_config('client_min_messages', 'warning', true) END
 )";
 
+/// The date of a save: see `Row::saved_at`.
+const SAVED_AT: &str = "greatest(now(), to_timestamp($8 / 1000.0))";
+
 /// A statement, and the function that has it as its body. Tasks of several versions share a
 /// database, so a changed body needs a new name.
 pub(super) struct BatchStatement {
@@ -28,10 +31,10 @@ pub(super) struct BatchStatement {
 }
 
 impl BatchStatement {
-    /// Takes the job, and for each key the columns `key`, `stamp`, `state`, `base`, `patch` and
-    /// `alarm`. A null leaves `state` or `alarm` alone. Returns a row for each key: true if it is
-    /// saved, false if it is refused, or null if it is locked; and whether it lacks the base of its
-    /// patch.
+    /// Takes the job, for each key the columns `key`, `stamp`, `state`, `base`, `patch` and
+    /// `alarm`, and the task's date. A null leaves `state` or `alarm` alone. Returns a row for each
+    /// key: true if it is saved, false if it is refused, or null if it is locked; and whether it
+    /// lacks the base of its patch.
     ///
     /// In format 1 this would leave a row's base in place, so there it checks the tables' format.
     pub(super) fn save(format: Format) -> Self {
@@ -54,7 +57,7 @@ impl BatchStatement {
                 ) AS free ON true
             ), saved AS (
                 UPDATE mandoline_state AS s SET stamp = b.stamp, version = b.stamp,
-                    state = coalesce(b.state, s.state), used_at = now() {more_changes}
+                    state = coalesce(b.state, s.state), used_at = {SAVED_AT} {more_changes}
                 FROM batch AS b WHERE s.tableoid = b.part AND s.ctid = b.place
                     AND s.stamp <= b.stamp AND NOT is_fenced AND NOT lacks_base
                 RETURNING number
@@ -67,7 +70,7 @@ impl BatchStatement {
             FROM batch AS b ORDER BY number"
         );
         let parameters =
-            ["text", "bytea[]", "bytea[]", "bytea[]", "bytea[]", "bytea[]", "bigint[]"];
+            ["text", "bytea[]", "bytea[]", "bytea[]", "bytea[]", "bytea[]", "bigint[]", "bigint"];
         Self::new(format, "save", &parameters, "is_saved boolean, is_unpatched boolean", body)
     }
 
@@ -80,14 +83,15 @@ impl BatchStatement {
             format.choose("", ", base = $5, patch = $6, alarm = nullif(coalesce($7, alarm), -1)");
         let body = format!(
             "UPDATE mandoline_state
-            SET stamp = $3, version = $3, state = coalesce($4, state), used_at = now() {more_changes}
+            SET stamp = $3, version = $3, state = coalesce($4, state),
+                used_at = {SAVED_AT} {more_changes}
             WHERE job = $1 AND key = $2 AND stamp <= $3 AND {fits} AND ctid = (
                 SELECT ctid FROM mandoline_state WHERE job = $1 AND key = $2
                 FOR NO KEY UPDATE SKIP LOCKED
             )
             RETURNING true, {DURABLY}, {ORIGIN}"
         );
-        let parameters = ["text", "bytea", "bytea", "bytea", "bytea", "bytea", "bigint"];
+        let parameters = ["text", "bytea", "bytea", "bytea", "bytea", "bytea", "bigint", "bigint"];
         Self::new(format, "lone_save", &parameters, "is_saved boolean", body)
     }
 
@@ -120,7 +124,8 @@ impl BatchStatement {
                     FOR NO KEY UPDATE SKIP LOCKED
                 ) AS free ON true
             ), updated AS (
-                UPDATE mandoline_state AS s SET stamp = b.stamp, used_at = now()
+                UPDATE mandoline_state AS s SET stamp = b.stamp,
+                    used_at = CASE WHEN s.is_empty THEN now() ELSE s.used_at END
                 FROM batch AS b WHERE s.tableoid = b.part AND s.ctid = b.place AND s.stamp <= b.stamp
                 RETURNING s.key, {columns}
             ), inserted AS (

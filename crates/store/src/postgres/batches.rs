@@ -104,6 +104,7 @@ impl Batches {
             (&bases, Type::BYTEA_ARRAY),
             (&patches, Type::BYTEA_ARRAY),
             (&alarms, Type::INT8_ARRAY),
+            (&batch.iter().map(|it| it.statement.saved_at).max(), Type::INT8),
         ];
         let rows = self.run(&self.save, timeout_of(batch), &parameters).await?;
         outcomes(&rows, |row| {
@@ -163,6 +164,7 @@ impl Batches {
             (&base.map(stamp_bytes), Type::BYTEA),
             (&patch.as_deref(), Type::BYTEA),
             (&request.statement.alarm_parameter(), Type::INT8),
+            (&request.statement.saved_at, Type::INT8),
         ];
         let limit = timeout_of(std::slice::from_ref(request));
         Ok(!self.run(&self.save_one, limit, &parameters).await?.is_empty())

@@ -17,6 +17,7 @@ mod batches;
 mod grants;
 mod bulk;
 mod operator_requests;
+mod expiry;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -4,6 +4,7 @@ mod file;
 mod rows;
 mod bulk;
 mod operator_requests;
+mod expiry;
 
 use std::sync::Arc;
 use std::time::Duration;

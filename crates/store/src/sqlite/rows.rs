@@ -38,7 +38,8 @@ impl JobRows<'_> {
             "INSERT INTO mandoline_state (job, key, stamp)
             SELECT job, ?2, ?3 FROM mandoline_jobs
             WHERE job = ?1 AND substr(incarnation, 1, 8) = substr(?3, 1, 8)
-            ON CONFLICT (job, key) DO UPDATE SET stamp = ?3, used_at = unixepoch() WHERE stamp <= ?3
+            ON CONFLICT (job, key) DO UPDATE SET stamp = ?3,
+                used_at = iif(length(state) = 0, unixepoch(), used_at) WHERE stamp <= ?3
             RETURNING {}",
             self.columns()
         );
@@ -52,7 +53,7 @@ impl JobRows<'_> {
     ) -> rusqlite::Result<RowOutcome<SaveVerdict>> {
         let Self { db, format, job } = *self;
         let key = &request.key[..];
-        let Save { stamp, content, .. } = request.statement.clone();
+        let Save { stamp, content, saved_at, .. } = request.statement.clone();
         let base = format.choose("NULL", "base");
         let head = format!("SELECT stamp, {base} FROM mandoline_state WHERE job = ?1 AND key = ?2");
         let head: Option<(Vec<u8>, Option<Vec<u8>>)> =
@@ -68,14 +69,16 @@ impl JobRows<'_> {
         let ColumnChange { state, base, patch } = content.into_change(stamp);
         let (stamp, base) = (stamp.to_be_bytes(), base.map(Stamp::to_be_bytes));
         let alarm = request.statement.alarm_parameter();
-        let values = params![job, key, stamp, state.as_deref(), base, patch.as_deref(), alarm];
+        let values =
+            params![job, key, stamp, state.as_deref(), saved_at, base, patch.as_deref(), alarm];
         let (columns, values) = match (format, base) {
-            (Format::One, None) => ("", &values[..4]),
-            _ => (", base = ?5, patch = ?6, alarm = nullif(coalesce(?7, alarm), -1)", values),
+            (Format::One, None) => ("", &values[..5]),
+            _ => (", base = ?6, patch = ?7, alarm = nullif(coalesce(?8, alarm), -1)", values),
         };
         let save = format!(
             "UPDATE mandoline_state
-            SET stamp = ?3, version = ?3, state = coalesce(?4, state), used_at = unixepoch() {columns}
+            SET stamp = ?3, version = ?3, state = coalesce(?4, state),
+                used_at = max(unixepoch(), ?5 / 1000) {columns}
             WHERE job = ?1 AND key = ?2"
         );
         db.execute(&save, values).map(|_| RowOutcome::Done(verdict))

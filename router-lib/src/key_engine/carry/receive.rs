@@ -172,7 +172,7 @@ impl Receiver {
         carried: CarriedKey,
         hand_off: &Move,
     ) -> Result<Option<NamedKey>, String> {
-        let CarriedKey { hash, row_key, state, version, is_unflushed } = carried;
+        let CarriedKey { hash, row_key, state, version, is_unflushed, changed_at } = carried;
         let key = NamedKey::from_row_key(&row_key).ok_or("this version cannot read the key")?;
         let key = NamedKey { hash, ..key };
         let key_use = timeout(CALL_TIMEOUT, self.stage(&key, hand_off, is_unflushed)).await;
@@ -189,13 +189,13 @@ impl Receiver {
         let ownership = Ownership { since: hand_off.id.began, token: hand_off.id.began };
         // The bytes count against the old owner's budget for moves, so a spare must not share them.
         let spare = is_reload(hand_off).then(|| Bytes::copy_from_slice(&state));
-        let state = ExportedState { bytes: state, version, is_unflushed };
+        let state = ExportedState { bytes: state, version, is_unflushed, changed_at };
         let import = tokio::spawn(async move { key_use.import(state, ownership).await });
         let why = match timeout(CALL_TIMEOUT, import).await {
             Ok(Ok(Ok(()))) => {
                 if let Some(spare) = spare {
                     let bytes = spare.len() + key.text.len();
-                    let spare = ExportedState { bytes: spare, version, is_unflushed };
+                    let spare = ExportedState { bytes: spare, version, is_unflushed, changed_at };
                     self.keys.with(|table, _| table.keep_spare(&key, spare, bytes));
                 }
                 return Ok(Some(key));

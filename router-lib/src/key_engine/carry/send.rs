@@ -203,7 +203,7 @@ impl Sender {
 }
 
 fn carried(key: &NamedKey, state: &ExportedState) -> CarriedKey {
-    let ExportedState { bytes: state, version, is_unflushed } = state.clone();
+    let ExportedState { bytes: state, version, is_unflushed, changed_at } = state.clone();
     let row_key = key.row_key().into_owned().into();
-    CarriedKey { hash: key.hash, row_key, state, version, is_unflushed }
+    CarriedKey { hash: key.hash, row_key, state, version, is_unflushed, changed_at }
 }

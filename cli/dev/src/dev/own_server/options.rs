@@ -7,6 +7,7 @@ use clap::{ArgGroup, Args, ValueEnum as _};
 use mandoline_agent::check_gate_words;
 use mandoline_agent::service::{Service, refuse_gate_options};
 use mandoline_agent::state_policy::{ServerKind, StateSetting, StoreUse};
+use mandoline_config_values::units::HumanDuration;
 use mandoline_core::model::spec::{Consistency, JobSpec};
 use mandoline_core::model::user_error::UserError;
 use mandoline_upstream::session_cookie::SessionCookie;
@@ -61,6 +62,9 @@ pub(crate) struct OwnServerArgs {
     #[arg(long, value_name = "BOOL", requires = "own_server", hide_possible_values = true)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pause_sockets: Option<bool>,
+    /// Delete a key's state once it has not changed for this long, such as 30d [default: never]
+    #[arg(long, value_name = "DURATION", requires = "own_server")]
+    expire_after: Option<HumanDuration>,
     /// Give each request that has no key a random one, in the header Mandoline-New-Key
     #[arg(long, requires = "own_server")]
     new_key: bool,
@@ -122,6 +126,7 @@ impl OwnServerArgs {
             ("--health", self.health.is_some()),
             ("--state", self.state.is_some()),
             ("--pause-sockets", self.pause_sockets.is_some()),
+            ("--expire-after", self.expire_after.is_some()),
         ])?;
         let (carry, store) = (self.carry, self.store.is_some());
         let kind = match service.zip(self.service.as_ref()) {
@@ -151,6 +156,7 @@ impl OwnServerArgs {
         options.extend(self.carry.then(|| "--carry".to_owned()));
         options.extend(self.store.is_some().then(|| "--store".to_owned()));
         options.extend(self.pause_sockets.map(|pauses| format!("--pause-sockets={pauses}")));
+        options.extend(self.expire_after.map(|lifetime| format!("--expire-after={lifetime}")));
         let mut words: Vec<OsString> = options.into_iter().map(OsString::from).collect();
         if let Some(file) = &self.service {
             words.extend(["--service".into(), file.into()]);
