@@ -11,6 +11,8 @@ mod sockets;
 mod moves;
 mod rows;
 mod store;
+mod ledger;
+mod expiry;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,11 +24,16 @@ use crate::model::generation::Generation;
 use crate::model::key_hash::SliceKey;
 use crate::model::slice::Slice;
 use crate::model::time::Time;
+use crate::model::wall_time::WallTime;
+use crate::owner::alarms::AlarmSchedule;
+use crate::owner::key_table::tests::model::expiry::Ages;
+use crate::owner::key_table::tests::model::ledger::{ALARM_PAGE_ROWS, Ring};
 use crate::owner::key_table::tests::model::moves::{Attempt, Offer};
 use crate::owner::key_table::tests::model::sockets::Socket;
 use crate::owner::key_table::tests::model::store::{StoreModel, StoreWork};
 use crate::owner::key_table::{
-    Conditions, Export, KeyLimit, KeyRight, KeyTable, NamedKey, Pressure, StateHome, UnloadCall,
+    Conditions, Export, KeyLimit, KeyRight, KeyTable, NamedKey, Pressure, StateDigest, StateHome,
+    UnloadCall,
 };
 
 pub(super) const KEYS: usize = 3;
@@ -56,6 +63,8 @@ pub(super) struct World {
     assignment: Assignment,
     tasks: [Task; 2],
     store: Option<StoreModel>,
+    /// Whether state expires, and with a store also has alarms and request ids.
+    has_ledgers: bool,
 }
 
 /// What callers and operators have seen.
@@ -69,6 +78,15 @@ pub(super) struct History {
     pub(super) reported: BTreeSet<Version>,
     pub(super) served: [u32; KEYS],
     pub(super) arrivals: u64,
+    /// Without a store, the date of each key's last write.
+    written_at: [WallTime; KEYS],
+    pub(super) expired: u64,
+    /// The last order of each key to which its client has had a response.
+    orders: [u64; KEYS],
+    /// The orders that have come again after their effect.
+    pub(super) repeats: u64,
+    /// The alarms whose change is known to be saved.
+    pub(super) rung: BTreeSet<(u64, u64)>,
 }
 
 #[derive(Clone, Copy)]
@@ -97,6 +115,9 @@ struct Task {
     attempt: Option<Attempt>,
     in_flight: Vec<Work>,
     sockets: [Socket; KEYS],
+    ages: Ages,
+    schedule: AlarmSchedule,
+    rings: [Option<Ring>; KEYS],
 }
 
 #[derive(Default)]
@@ -136,6 +157,11 @@ enum Work {
         key: NamedKey,
         export: Export<Version>,
     },
+    /// The same for the review of a key's age.
+    Review {
+        key: usize,
+        export: Export<Version>,
+    },
     Eviction(UnloadCall),
     Offer(Offer),
     Store(StoreWork),
@@ -155,6 +181,9 @@ impl World {
             attempt: None,
             in_flight: Vec::new(),
             sockets: [Socket::None; KEYS],
+            ages: Ages::default(),
+            schedule: AlarmSchedule::with_store(ALARM_PAGE_ROWS),
+            rings: [None; KEYS],
         });
         // The second task is like the new server of a reload. With a store it keeps no spares.
         tasks[1].table.reset_spares(if home == StateHome::Store { 0 } else { usize::MAX });
@@ -165,13 +194,44 @@ impl World {
             tasks.iter_mut().for_each(|task| task.table.expect_hidden_changes());
         }
         let history = History::default();
-        Self { faults, history, limit, rng, now: Time::ZERO, assignment, tasks, store }
+        Self {
+            faults,
+            history,
+            limit,
+            rng,
+            now: Time::ZERO,
+            assignment,
+            tasks,
+            store,
+            has_ledgers: false,
+        }
+    }
+
+    /// Lets state expire. With a store, it also has alarms and request ids. Such a state hardly
+    /// ever changes back to an earlier one, so the other runs do without them.
+    pub(super) fn with_ledgers(mut self) -> Self {
+        self.has_ledgers = true;
+        self.enable_expiry();
+        self
     }
 
     /// Returns the kinds of step that this world has.
     pub(super) fn kinds_of_step(&self) -> Vec<Step> {
         let with_store = Self::STORE_STEPS.into_iter().filter(|_| self.store.is_some());
-        Self::STEPS.into_iter().chain(with_store).collect()
+        let with_ledgers: &[Step] = match (self.has_ledgers, &self.store) {
+            (false, _) => &[],
+            (true, None) => &[Self::begin_review, Self::begin_review],
+            (true, Some(_)) => &[
+                Self::list_row,
+                Self::begin_row_expiry,
+                Self::land_row_expiry,
+                Self::read_alarms,
+                Self::begin_ring,
+                Self::advance_ring,
+                Self::advance_ring,
+            ],
+        };
+        Self::STEPS.into_iter().chain(with_store).chain(with_ledgers.iter().copied()).collect()
     }
 
     /// Work ends more often than it begins.
@@ -196,6 +256,8 @@ impl World {
 
     pub(super) fn step(&mut self, kind: Step, me: usize) {
         self.now += Duration::from_millis(25);
+        // Dates pass faster, so that a run has the hourly reads of alarms.
+        self.tasks.iter_mut().for_each(|it| it.ages.date = it.ages.date + Duration::from_secs(1));
         let copies: [_; KEYS] = std::array::from_fn(|key| self.tasks[me].table.copy(&named(key)));
         kind(self, me);
         self.check_rows();
@@ -212,14 +274,15 @@ impl World {
         }
     }
 
-    /// Returns true if no move is running, and only owners have state.
+    /// Returns true if no move is running, and only owners have state, and no alarm is left.
     pub(super) fn is_at_rest(&self) -> bool {
-        self.assignment.keys.iter().enumerate().all(|(key, assigned)| {
-            let other = &self.tasks[1 - assigned.owner];
-            let state = other.application.memory.get(&key).filter(|it| **it != UNACKNOWLEDGED);
-            let has_copy = other.table.copy(&named(key)).is_some();
-            assigned.moving_since.is_none() && state.is_none() && !has_copy
-        })
+        self.have_alarms_rung()
+            && self.assignment.keys.iter().enumerate().all(|(key, assigned)| {
+                let other = &self.tasks[1 - assigned.owner];
+                let state = other.application.memory.get(&key).filter(|it| **it != UNACKNOWLEDGED);
+                let has_copy = other.table.copy(&named(key)).is_some();
+                assigned.moving_since.is_none() && state.is_none() && !has_copy
+            })
     }
 
     pub(super) fn below(&mut self, count: usize) -> usize {
@@ -273,6 +336,7 @@ impl World {
                 let response = (!self.fails(5)).then_some(export);
                 return self.tasks[me].table.end_snapshot(self.now, &key, response);
             }
+            Work::Review { key, export } => return self.end_review(me, key, export),
             Work::Offer(offer) => return self.take_next_key(me, offer),
             Work::Store(work) => return self.finish_store_work(me, work),
             Work::Request { key, token } if self.store.is_some() => {
@@ -304,8 +368,16 @@ impl Assignment {
 }
 
 impl Task {
-    /// Asks the application of a task without a store for a key.
+    /// Exports a key of a task without a store, together with its age.
     fn export(&mut self, key: &NamedKey) -> Export<Version> {
+        let export = self.ask_application(key);
+        if let Export::State(state) = export {
+            self.export_age(key.hash.0 as usize, state);
+        }
+        export
+    }
+
+    fn ask_application(&mut self, key: &NamedKey) -> Export<Version> {
         let index = key.hash.0 as usize;
         if self.application.lacks_mark[index] {
             self.table.note_forgotten(key);
@@ -323,8 +395,11 @@ impl Task {
 
     fn has_guard(&self, wanted: usize) -> bool {
         matches!(self.sockets[wanted], Socket::Open(_))
+            || self.rings[wanted].is_some()
             || self.in_flight.iter().any(|work| match work {
-                Work::Request { key, .. } | Work::Restore { key, .. } => *key == wanted,
+                Work::Request { key, .. }
+                | Work::Restore { key, .. }
+                | Work::Review { key, .. } => *key == wanted,
                 Work::Store(work) => work.has_guard_of(wanted),
                 _ => false,
             })
@@ -340,6 +415,12 @@ impl Application {
 
 fn named(key: usize) -> NamedKey {
     NamedKey { hash: SliceKey(key as u64), text: Default::default(), kind: None }
+}
+
+fn digest_of(number: u64) -> StateDigest {
+    let mut bytes = [0; 32];
+    bytes[..8].copy_from_slice(&number.to_be_bytes());
+    StateDigest(bytes)
 }
 
 fn slice(key: usize) -> Slice {

@@ -2,7 +2,7 @@
 //! at two owners, and on an index that differs from its table. `tests/rules/run` removes one rule
 //! at a time, to show that these tests notice.
 
-use std::panic::catch_unwind;
+use std::panic::{RefUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use crate::owner::key_table::tests::model::{Faults, History, KEYS, Step, World};
@@ -43,22 +43,54 @@ fn with_a_store_no_fault_loses_a_write_that_a_caller_has_seen() {
     });
 }
 
-fn check(home: StateHome, faults: Faults, judge: fn(&History)) {
-    let mut arrivals = 0;
-    for seed in 0..SEEDS {
-        let judged = catch_unwind(|| {
-            let history = run(seed, home, faults);
-            judge(&history);
-            history.arrivals
-        });
-        arrivals += judged.unwrap_or_else(|_| panic!("seed {seed} fails"));
-    }
-    assert!(arrivals > 2 * SEEDS, "only {arrivals} keys have moved with their state");
+#[test]
+fn in_memory_only_old_state_expires_and_it_never_comes_back() {
+    let new = |seed| world(seed, StateHome::Memory, Faults::Transient).with_ledgers();
+    let histories = check_worlds(new, |history| {
+        assert_eq!(history.missed.first(), None, "a write is lost");
+    });
+    check_is_common("states have expired", &histories, |it| it.expired);
 }
 
-fn run(seed: u64, home: StateHome, faults: Faults) -> History {
+#[test]
+fn with_a_store_alarms_and_orders_take_effect_once_and_only_old_state_expires() {
+    let new = |seed| world(seed, StateHome::Store, Faults::LostSessions).with_ledgers();
+    let histories = check_worlds(new, |history| {
+        assert_eq!(history.reported.first(), None, "a saved key is reported as lost");
+    });
+    check_is_common("states have expired", &histories, |it| it.expired);
+    check_is_common("alarms have rung", &histories, |it| it.rung.len() as u64);
+    check_is_common("orders were repeated", &histories, |it| it.repeats);
+}
+
+fn check(home: StateHome, faults: Faults, judge: fn(&History)) {
+    let histories = check_worlds(|seed| world(seed, home, faults), judge);
+    check_is_common("keys have moved with their state", &histories, |it| it.arrivals);
+}
+
+fn check_worlds(new: impl Fn(u64) -> World + RefUnwindSafe, judge: fn(&History)) -> Vec<History> {
+    let check = |seed| {
+        let judged = catch_unwind(|| {
+            let history = run(new(seed));
+            judge(&history);
+            history
+        });
+        judged.unwrap_or_else(|_| panic!("seed {seed} fails"))
+    };
+    (0..SEEDS).map(check).collect()
+}
+
+fn check_is_common(what: &str, histories: &[History], count: fn(&History) -> u64) {
+    let count: u64 = histories.iter().map(count).sum();
+    assert!(count > 2 * SEEDS, "only {count} {what}");
+}
+
+fn world(seed: u64, home: StateHome, faults: Faults) -> World {
     let limits = if home == StateHome::Store { STORE_LIMITS } else { LIMITS };
-    let mut world = World::new(seed, limits[seed as usize % 2], home, faults);
+    World::new(seed, limits[seed as usize % 2], home, faults)
+}
+
+fn run(mut world: World) -> History {
     let all: Vec<_> =
         world.kinds_of_step().into_iter().flat_map(|kind| [(kind, 0), (kind, 1)]).collect();
 

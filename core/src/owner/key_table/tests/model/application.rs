@@ -60,6 +60,7 @@ impl World {
             Some(store) => store.import(&mut self.tasks[me], key, state, token),
             None => {
                 self.tasks[me].application.put(key, state);
+                self.import_age(me, key, state);
                 self.tasks[me].application.lacks_mark[key] = false;
             }
         }
@@ -105,6 +106,7 @@ impl World {
         self.history.acknowledged[key] = Some(self.history.last_version);
         self.tasks[me].table.create_state(&named(key)).unwrap();
         self.tasks[me].application.put(key, self.history.last_version);
+        self.note_write(me, key);
     }
 
     pub(super) fn evict(&mut self, me: usize, call: &UnloadCall) {

@@ -55,6 +55,8 @@ impl World {
                 if std::mem::replace(&mut task.announced[key], token).is_some() {
                     task.table.remove(slice(key), true);
                 }
+                task.schedule.reread_rows();
+                task.schedule.expect_late_saves(task.ages.date);
                 self.settle(me, key, true);
             }
         }

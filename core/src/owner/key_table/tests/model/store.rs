@@ -15,12 +15,16 @@
 //! only copy, so no fault may hit that copy until some owner is done with the store. A task that is
 //! cut off may carry it away meanwhile.
 
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::mem::discriminant;
 
+use super::ledger::Ledger;
 use super::moves::Attempt;
 use super::rows::{Packed, Row, RowOutcome, RowRequest, run_batch};
-use super::{KEYS, Step, Task, Version, Work, World, named};
+use super::{KEYS, Step, Task, Version, Work, World, digest_of, named};
 use crate::model::generation::Generation;
+use crate::model::wall_time::WallTime;
 use crate::owner::key_table::entry::KeyState;
 use crate::owner::key_table::{
     Export, FlushStatus, KeyRight, NamedKey, StateDigest, StepResult, StoreLane, StoreStep, Ticket,
@@ -28,15 +32,18 @@ use crate::owner::key_table::{
 };
 use crate::owner::row_layout::{RowContent, SaveVerdict};
 use crate::owner::stamp::Stamp;
+use crate::owner::store::RowExpiry;
 
 const DELETED: u8 = 0;
 /// The value after a write that has panicked halfway, after a write to a key that the server had
 /// forgotten, and of a room that has lost its sockets. No caller or row may ever have it.
-const WRONG: u8 = 3;
+pub(super) const WRONG: u8 = 3;
 
 pub(super) struct StoreModel {
     pub(super) is_gate: bool,
-    rows: [Row; KEYS],
+    pub(super) rows: [Row; KEYS],
+    /// The date of each save, by its key and version.
+    save_dates: BTreeMap<(usize, Stamp), WallTime>,
     /// The rows of a replica that lags.
     replica: [Row; KEYS],
     /// The key whose row a failover has set back.
@@ -45,10 +52,11 @@ pub(super) struct StoreModel {
     delayed: Vec<Vec<RowRequest>>,
     /// The deletions that have yet to take effect, by key and stamp.
     deletions: Vec<(usize, Stamp)>,
+    pub(super) expiries: Vec<RowExpiry>,
     /// For each task and key, the name and the write of the last base that the task has sent.
     bases: [[Option<(Stamp, Version)>; KEYS]; 2],
-    /// The value of each write, by its version. Version 0 is that of a new key.
-    values: Vec<u8>,
+    /// The state of each write, by its version. Version 0 is that of a new key.
+    values: Vec<(u8, Ledger)>,
     /// For each key, the last write that a caller has seen, and all later ones.
     possible: [Vec<Version>; KEYS],
     /// The states that moves have exported. A table has only their indexes.
@@ -111,7 +119,7 @@ impl World {
         Self::finish_any_work,
     ];
 
-    fn database(&mut self) -> &mut StoreModel {
+    pub(super) fn database(&mut self) -> &mut StoreModel {
         self.store.as_mut().unwrap()
     }
 
@@ -125,6 +133,7 @@ impl World {
         let Some(store) = &mut self.store else { return };
         store.set_back.take_if(|key| !self.tasks.iter().any(|task| task.may_repair(*key)));
         for (key, row) in store.rows.iter().enumerate() {
+            store.save_dates.entry((key, row.version)).or_insert(self.tasks[0].ages.date);
             let is_set_back = store.set_back == Some(key);
             assert!(
                 store.is_possible(key, row.write()) || is_set_back,
@@ -154,7 +163,11 @@ impl World {
             // These were on their way to the old server.
             store.delayed.clear();
             store.deletions.clear();
-            self.tasks.iter_mut().for_each(|task| task.table.check_all_rows());
+            store.expiries.clear();
+            for task in &mut self.tasks {
+                task.table.check_all_rows();
+                task.schedule.reread_rows();
+            }
         }
     }
 
@@ -177,6 +190,10 @@ impl World {
     fn begin_deletion(&mut self, me: usize) {
         let key = self.below(KEYS);
         if self.right(me, key) != KeyRight::Owned || !self.may_lose_memory() || !self.fails(60) {
+            return;
+        }
+        // An operator's deletion takes the key's alarm and ids with it.
+        if self.has_ledgers {
             return;
         }
         let token = self.tasks[me].announced[key].unwrap();
@@ -207,7 +224,8 @@ impl World {
             && self.below(20) == 0
         {
             let index = self.below(count);
-            self.database().delete(index);
+            let (key, stamp) = self.database().deletions.swap_remove(index);
+            self.database().empty_row(key, stamp);
         }
     }
 
@@ -226,6 +244,9 @@ impl World {
         let lacks_mark = self.tasks[me].application.lacks_mark[key];
         if self.has_lease(me, key, token) && !lacks_mark {
             assert!(self.database().is_possible(key, found), "{key} is stale");
+        }
+        if self.has_ledgers {
+            return Some(self.handle_order(me, key, token));
         }
         if self.database().is_gate {
             let value = self.below(4) as u8;
@@ -253,12 +274,26 @@ impl World {
         Some(StoreWork::Response { key, token, seen, ticket })
     }
 
-    /// Changes a key in a gate's server. The result is wrong if the state before was.
+    /// Changes a key's value in a gate's server.
     fn write_value(&mut self, me: usize, key: usize, value: u8) -> Version {
+        let before = self.tasks[me].in_memory(key);
+        let ledger = self.database().ledger(before);
+        self.write_state(me, key, value, ledger)
+    }
+
+    /// Replaces a key's state. The result is wrong if the state before was.
+    pub(super) fn write_state(
+        &mut self,
+        me: usize,
+        key: usize,
+        value: u8,
+        ledger: Ledger,
+    ) -> Version {
         let before = self.tasks[me].in_memory(key);
         let is_wrong =
             self.tasks[me].application.lacks_mark[key] || self.database().value(before) == WRONG;
         let write = self.database().add_write(key, if is_wrong { WRONG } else { value });
+        self.database().values[write as usize].1 = ledger;
         self.tasks[me].application.put(key, write);
         write
     }
@@ -279,7 +314,8 @@ impl World {
             ticket.map_or(Ok(true), |it| self.tasks[me].table.has_saved(&named(key), it));
         if is_saved == Ok(true) && self.has_lease(me, key, token) {
             assert_ne!(self.database().value(seen), WRONG, "a caller sees a wrong {key}");
-            self.database().possible[key].retain(|write| *write >= seen);
+            self.database().note_seen(key, seen);
+            self.acknowledge_order(key, seen);
             self.history.served[key] += 1;
         }
         let is_held = is_saved == Ok(false) && !self.fails(10);
@@ -373,6 +409,13 @@ impl World {
 
     fn end_step(&mut self, me: usize, statement: Statement, result: StepResult) {
         let key = named(statement.key);
+        let alarm = self.database().ledger(statement.write).alarm_time();
+        let Task { schedule, ages, .. } = &mut self.tasks[me];
+        match (statement.step, result) {
+            (_, StepResult::Saved) => schedule.set(&key, alarm),
+            (StoreStep::Save(_), StepResult::Failed) => schedule.expect_late_saves(ages.date),
+            _ => {}
+        }
         if let Some(step) = self.tasks[me].table.end_store_step(self.now, &key, result) {
             self.tasks[me].begin(Statement { step, ..statement });
         }
@@ -385,7 +428,7 @@ impl World {
         }
     }
 
-    fn has_lease(&self, me: usize, key: usize, token: Generation) -> bool {
+    pub(super) fn has_lease(&self, me: usize, key: usize, token: Generation) -> bool {
         self.owns(me, key) && self.tasks[me].announced[key] == Some(token)
     }
 
@@ -431,7 +474,7 @@ impl World {
                 task.table.note_forgotten(key);
                 Some(Export::Empty)
             }
-            FlushStatus::Saved(version) if store.value(write) != DELETED => {
+            FlushStatus::Saved(version) if !store.is_empty(write) => {
                 Some(store.export(ExportedState { write, version, is_unflushed: false }))
             }
             FlushStatus::Saved(_) | FlushStatus::NoCopy => Some(Export::Empty),
@@ -452,7 +495,7 @@ impl World {
             return Export::Empty;
         }
         let store = self.database();
-        match store.value(write) == DELETED && version == Stamp::ZERO {
+        match store.is_empty(write) && version == Stamp::ZERO {
             true => Export::Empty,
             false => store.export(ExportedState { write, version, is_unflushed: true }),
         }
@@ -484,7 +527,7 @@ impl Task {
         statement.lacks_mark = self.application.lacks_mark[statement.key];
     }
 
-    fn in_memory(&self, key: usize) -> Version {
+    pub(super) fn in_memory(&self, key: usize) -> Version {
         self.application.memory.get(&key).copied().unwrap_or(0)
     }
 }
@@ -498,8 +541,10 @@ impl StoreModel {
             set_back: None,
             delayed: Vec::new(),
             deletions: Vec::new(),
+            expiries: Vec::new(),
+            save_dates: BTreeMap::new(),
             bases: [[None; KEYS]; 2],
-            values: vec![DELETED],
+            values: vec![(DELETED, Ledger::default())],
             possible: [(); KEYS].map(|()| vec![0]),
             exported: Vec::new(),
         }
@@ -525,14 +570,23 @@ impl StoreModel {
         Export::State(self.exported.len() as Version - 1)
     }
 
-    fn delete(&mut self, index: usize) {
-        let (key, stamp) = self.deletions.swap_remove(index);
+    /// Returns false if the row has a higher stamp.
+    pub(super) fn empty_row(&mut self, key: usize, stamp: Stamp) -> bool {
         let write = self.values.len() as Version;
-        if self.rows[key].save(stamp, RowContent::Plain(Packed::Plain(write))) == SaveVerdict::Saved
-        {
+        let verdict = self.rows[key].save(stamp, RowContent::Plain(Packed::Plain(write)));
+        if verdict == SaveVerdict::Saved {
             self.possible[key].clear();
             self.add_write(key, DELETED);
         }
+        verdict == SaveVerdict::Saved
+    }
+
+    pub(super) fn saved_at(&self, key: usize) -> WallTime {
+        self.save_dates.get(&(key, self.rows[key].version)).copied().unwrap_or_default()
+    }
+
+    pub(super) fn note_seen(&mut self, key: usize, seen: Version) {
+        self.possible[key].retain(|write| *write >= seen);
     }
 
     pub(super) fn add_wrong_write(&mut self, key: usize) -> Version {
@@ -541,20 +595,30 @@ impl StoreModel {
 
     fn add_write(&mut self, key: usize, value: u8) -> Version {
         let write = self.values.len() as Version;
-        self.values.push(value);
+        self.values.push((value, Ledger::default()));
         self.possible[key].extend((value != WRONG).then_some(write));
         write
     }
 
-    fn is_possible(&self, key: usize, write: Version) -> bool {
-        self.possible[key].iter().any(|it| self.value(*it) == self.value(write))
+    pub(super) fn is_possible(&self, key: usize, write: Version) -> bool {
+        self.possible[key].iter().any(|it| self.values[*it as usize] == self.values[write as usize])
     }
 
-    fn value(&self, write: Version) -> u8 {
-        self.values[write as usize]
+    pub(super) fn value(&self, write: Version) -> u8 {
+        self.values[write as usize].0
+    }
+
+    pub(super) fn ledger(&self, write: Version) -> Ledger {
+        self.values[write as usize].1
+    }
+
+    pub(super) fn is_empty(&self, write: Version) -> bool {
+        self.values[write as usize] == self.values[0]
     }
 
     fn digest(&self, write: Version) -> StateDigest {
-        StateDigest([self.value(write); 32])
+        let mut hasher = DefaultHasher::new();
+        self.values[write as usize].hash(&mut hasher);
+        digest_of(hasher.finish())
     }
 }
