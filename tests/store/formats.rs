@@ -1,7 +1,7 @@
 //! The tables of each format open whole, and those of format 1 can be upgraded while they are used.
 
 use mandoline::key_engine::{ListedAlarm, Store as _, WallTime};
-use mandoline_store::{BindOutcome, Database, Format, TakeOver};
+use mandoline_store::{BindOutcome, Database, Error, Format, TakeOver};
 
 use crate::kit::{INCARNATION, Place, job, stamp, with_both_databases};
 use crate::packing::{chat, patch_bytes};
@@ -10,6 +10,7 @@ use crate::statements::{check_stamps, row};
 with_both_databases!(
     tables_of_format_1_are_read_and_stay_as_they_are,
     tables_of_format_2_are_read,
+    format_1_takes_deletions_and_needs_an_upgrade_for_replacements,
     running_tasks_follow_an_upgrade_and_those_of_0_1_1_are_locked_out,
 );
 
@@ -67,6 +68,29 @@ async fn tables_of_format_2_are_read(place: &Place) {
         );
     }
     check_stamps(&database).await;
+}
+
+async fn format_1_takes_deletions_and_needs_an_upgrade_for_replacements(place: &Place) {
+    let (database, job) = (open_golden(place, 1).await, job());
+    // Mandoline 0.1.1 creates the table with these columns.
+    place.run(match place {
+        Place::Server(_) => {
+            "CREATE TABLE mandoline_deletions
+            (job text, key bytea, expires timestamptz NOT NULL, PRIMARY KEY (job, key))"
+        }
+        Place::File(_) => {
+            "CREATE TABLE mandoline_deletions (job, key, expires, PRIMARY KEY (job, key))"
+        }
+    });
+    let change = async |state: &[u8], count| {
+        database.request_change(&job, "ann", state).await?;
+        database.carry_out(&job, b"ann", stamp(3, count), None).await.unwrap();
+        database.state(&job, "ann").await
+    };
+    assert_eq!(change(b"new", 2).await, Err(Error::NeedsUpgrade));
+    assert_eq!(change(b"", 3).await, Ok(None));
+    database.upgrade().await.unwrap();
+    assert_eq!(change(b"new", 4).await, Ok(Some(b"new".to_vec())));
 }
 
 async fn running_tasks_follow_an_upgrade_and_those_of_0_1_1_are_locked_out(place: &Place) {

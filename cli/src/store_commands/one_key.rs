@@ -1,5 +1,5 @@
-//! The commands `store show`, `store put` and `store delete`. A change goes through the key's owner,
-//! because that task has a copy in its memory, and would write it back.
+//! The commands `store show`, `store put` and `store delete`. A change goes through the key's
+//! owner, because that task has a copy in its memory, and would write it back.
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Read, Write as _};
@@ -196,9 +196,9 @@ impl<'a> BoundJob<'a> {
         Ok(())
     }
 
-    /// Only a task can read the alarm of a state, so the row has to be due when the next one starts.
-    /// But an application without alarms would never clear that time, and only other rows can show
-    /// that this one has alarms.
+    /// Only a task can read the alarm of a state, so the row has to be due when the next one
+    /// starts. But an application without alarms would never clear that time, and only other rows
+    /// can show that this one has alarms.
     async fn alarm_without_owner(&self) -> Result<Option<WallTime>, UserError> {
         let alarms = self.database.alarms_after(self.name, &ListedAlarm::default()).await;
         if !alarms.map_err(UserError::new)?.is_empty() {

@@ -123,4 +123,5 @@ def due_keys(service: Service) -> list[str]:
     return [json.loads(line)["key"] for line in lines]
 
 
-CASES = [fatal_alarm, bad_alarms, alarms_after_a_crash, alarms_in_memory, alarms_follow_a_replaced_state, undeclared_alarm]
+CASES = [fatal_alarm, bad_alarms, alarms_after_a_crash, alarms_in_memory, alarms_follow_a_replaced_state]
+CASES += [undeclared_alarm]
