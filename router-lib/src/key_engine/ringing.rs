@@ -9,7 +9,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::wall_time::WallTime;
-use mandoline_core::owner::alarms::{RINGS_MAX, RingEnd};
+use mandoline_core::owner::alarms::{OVERDUE_PAUSE, RINGS_MAX, RingEnd};
 use mandoline_core::owner::key_table::{KeyRight, NamedKey, Pressure};
 use mandoline_core::owner::store::ListedAlarm;
 use mandoline_plumbing::lock::lock;
@@ -60,9 +60,13 @@ impl<'a> Ringer<'a> {
             {
                 read.set(self.read_page(after).fuse());
             }
-            while rings.len() < rings_max
-                && let Some(key) = self.next_open_key(now)
-            {
+            let mut pause_min = Duration::ZERO;
+            while rings.len() < rings_max {
+                if !self.take_turn(now) {
+                    pause_min = OVERDUE_PAUSE;
+                    break;
+                }
+                let Some(key) = self.next_open_key(now) else { break };
                 rings.push(self.await_ring(key.clone(), ring(key)));
             }
             if rings.is_empty() && read.is_terminated() {
@@ -70,11 +74,13 @@ impl<'a> Ringer<'a> {
             }
 
             let deadline = self.alarms.schedule().deadline().filter(|_| rings.len() < rings_max);
+            let pause =
+                deadline.map_or(LOOK_EVERY, |at| at.since(now).clamp(pause_min, LOOK_EVERY));
             tokio::select! {
                 Some(()) = rings.next() => {}
                 () = &mut read => {}
                 () = has_work.notified() => {}
-                () = sleep(deadline.map_or(LOOK_EVERY, |at| at.since(now).min(LOOK_EVERY))) => {}
+                () = sleep(pause) => {}
             }
         }
     }
@@ -99,6 +105,11 @@ impl<'a> Ringer<'a> {
             return 0;
         }
         backlogs.saves.window().map_or(RINGS_MAX, |window| window.min(RINGS_MAX))
+    }
+
+    fn take_turn(&self, now: WallTime) -> bool {
+        let busy_keys = self.saver.map_or(0, |it| it.running_chains.load(Ordering::Relaxed));
+        self.alarms.schedule().take_turn(now, busy_keys)
     }
 
     /// Rereads the rows once new slices are served. An earlier read would take them for foreign.

@@ -8,7 +8,9 @@ use rand_xoshiro::SplitMix64;
 
 use crate::model::key_hash::SliceKey;
 use crate::model::wall_time::WallTime;
-use crate::owner::alarms::{AlarmSchedule, PAGES_MAX, RINGS_MAX, RingEnd};
+use crate::owner::alarms::{
+    AlarmSchedule, OVERDUE_PAUSE, OVERDUE_RINGS, PAGES_MAX, RINGS_MAX, RingEnd,
+};
 use crate::owner::key_table::NamedKey;
 use crate::owner::store::ListedAlarm;
 
@@ -200,6 +202,26 @@ fn alarms_that_hang_again_take_only_half_of_the_places() {
     }
     assert_eq!(std::iter::from_fn(|| schedule.begin_ring(at(9))).count(), RINGS_MAX / 2);
     assert_eq!((schedule.deadline(), schedule.report(at(9)).failing), (None, 1_000));
+}
+
+#[test]
+fn overdue_alarms_take_more_than_a_few_places_only_while_the_store_has_little_to_do() {
+    // Counts the rings that begin within 50 pauses, of which none ends.
+    let rings = |mut now: WallTime, busy_keys| {
+        let mut schedule = AlarmSchedule::default();
+        (0..RINGS_MAX as u64).for_each(|number| schedule.set(&key(number), Some(at(0))));
+        let mut count = 0;
+        for _ in 0..50 {
+            while schedule.take_turn(now, busy_keys) && schedule.begin_ring(now).is_some() {
+                count += 1;
+            }
+            now = now + OVERDUE_PAUSE;
+        }
+        count
+    };
+    assert_eq!(rings(at(9), 1_000), RINGS_MAX);
+    assert_eq!(rings(at(10), OVERDUE_RINGS), OVERDUE_RINGS);
+    assert_eq!(rings(at(10), OVERDUE_RINGS - 1), OVERDUE_RINGS + 50);
 }
 
 #[test]
