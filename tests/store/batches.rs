@@ -146,7 +146,7 @@ async fn batches_work_without_the_functions_and_never_call_those_of_another_user
     bound(&url).await;
     server.run(
         "CREATE ROLE other; DROP FUNCTION mandoline_2_save;
-        CREATE FUNCTION mandoline_2_save(text, bytea[], bytea[], bytea[], bytea[], bytea[], bigint[])
+        CREATE FUNCTION mandoline_2_save(text, bytea[], bytea[], bytea[], bytea[], bytea[], bigint[], bigint)
         RETURNS TABLE (is_saved boolean, is_unpatched boolean) LANGUAGE sql AS 'SELECT true, false';
         ALTER FUNCTION mandoline_2_save OWNER TO other",
     );
@@ -160,8 +160,8 @@ async fn a_plan_from_an_empty_table_reads_only_the_rows_of_its_keys() {
     bound(&url_of(server.port())).await;
     let calls = r"
         SELECT FROM mandoline_2_claim('kv', '{1,2}', ARRAY[stamp, stamp], '{9,9}');
-        SELECT FROM mandoline_2_save('kv', '{1,2}', ARRAY[stamp, stamp], '{x,x}', '{}', '{}', '{}');
-        SELECT FROM mandoline_2_lone_save('kv', '1', stamp, 'x', NULL, NULL, NULL);"
+        SELECT FROM mandoline_2_save('kv', '{1,2}', ARRAY[stamp, stamp], '{x,x}', '{}', '{}', '{}', 0);
+        SELECT FROM mandoline_2_lone_save('kv', '1', stamp, 'x', NULL, NULL, NULL, 0);"
         .replace("stamp", r"'\x0000000000000001'::bytea");
     let rows_read = server.run(&format!(
         "ANALYZE; {calls}
