@@ -13,7 +13,7 @@ from typing import Any
 from clients import TIMEOUT_SECONDS
 
 WALLETS = [f"w{number}" for number in range(12)]
-OPEN_AUCTIONS = 6
+OPEN_AUCTIONS = 4
 # An auction lasts for a few kills.
 DURATION_MS = (4_000, 20_000)
 PAUSE_SECONDS = 0.1

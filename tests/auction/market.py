@@ -52,13 +52,14 @@ class Market(Cluster):
         server = ["node", "--import", "tsx", "server.ts"]
         self.spawn(name, "env", "-C", str(EXAMPLE), self.program, *gate.split(), "--", *server)
 
-    def until_all_registered(self) -> None:
-        """Also restarts each task that has ended, as a supervisor does."""
+    def restart_ended_tasks(self) -> None:
+        for name in TASKS:
+            if self.processes[name].poll() is not None:
+                self.start_task(name)
 
+    def until_all_registered(self) -> None:
         def are_registered() -> bool:
-            for name in TASKS:
-                if self.processes[name].poll() is not None:
-                    self.start_task(name)
+            self.restart_ended_tasks()
             # The assigner lists a killed task until its lease ends, but not as connected.
             return sum(task["connected"] for task in self.tasks()) == len(TASKS)
 
