@@ -9,9 +9,19 @@ const WRITE: &str = "MANDOLINE_BLESS";
 #[test]
 fn the_generated_code_is_that_of_the_schemas() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let own =
-        ["assignment", "task", "flags", "documents", "limits", "transfer", "admin", "log", "raft"]
-            .map(|name| format!("mandoline/v1/{name}.proto"));
+    let own = [
+        "assignment",
+        "task",
+        "flags",
+        "documents",
+        "limits",
+        "transfer",
+        "calls",
+        "admin",
+        "log",
+        "raft",
+    ]
+    .map(|name| format!("mandoline/v1/{name}.proto"));
     let external = [
         "autosharding",
         "envoy_auth",

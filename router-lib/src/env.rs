@@ -52,6 +52,9 @@ use crate::env::variables::{
     ADVERTISE, ASSIGNERS, CAPACITY, INSECURE, JOB, LABELS, LISTEN, NAME, REVISION, TLS_CERT,
     TLS_NAME, TOKEN, TOKEN_FILE, Variables, WATCH_LISTEN,
 };
+use crate::http::client::Client;
+use crate::http::key::KeyFrom;
+use crate::http::route::Routing;
 use crate::slicelet::request_tls::ForwardingTls;
 use crate::slicelet::{self, Slicelet};
 use crate::terminator::{Terminator, TerminatorConfig};
@@ -141,10 +144,11 @@ impl Environment {
         mut builder: slicelet::Builder,
         files: Arc<TlsFiles>,
     ) -> slicelet::Builder {
+        let name = self.tls_name.clone();
         // An invalid name of the job fails the start.
         builder.forwarding_tls = JobName::new(self.job()).ok().map(|job| ForwardingTls {
             config: Arc::new(move || files.forwarding()),
-            name: self.tls_name.clone(),
+            name: Arc::new(move || name.clone()),
             protocol: alpn_name(&job),
         });
         let Some(config) = self.terminator.clone() else {
@@ -159,7 +163,28 @@ impl Environment {
 
     /// Returns a builder for a clerk of the same job, in this task's zone and region.
     pub fn clerk(&self) -> clerk::Builder {
-        let builder = Clerk::builder(self.job())
+        self.clerk_for(self.job())
+    }
+
+    /// Returns an HTTP client for another service. `key` says where its requests have their key.
+    ///
+    /// The task needs the permission to call that job, which `calls` in its service file grants.
+    pub fn client(&self, job: &str, key: KeyFrom) -> Result<Client, clerk::StartError> {
+        let clerk = self.clerk_for(job).start()?;
+        let tls = self.peer_tls.clone().map(|files| {
+            let clerk = clerk.clone();
+            ForwardingTls {
+                protocol: alpn_name(clerk.job()),
+                config: Arc::new(move || files.forwarding()),
+                name: Arc::new(move || shared_tls_name(&clerk)),
+            }
+        });
+        Ok(Client::new(Routing::new(clerk, key), tls))
+    }
+
+    /// Does what [`Self::clerk`] does, for another job.
+    pub fn clerk_for(&self, job: &str) -> clerk::Builder {
+        let builder = Clerk::builder(job)
             .sources(&self.assigners)
             .named(self.task())
             .connector(self.connector.clone());
@@ -297,6 +322,14 @@ fn read_connector(
     Ok(match variables.parse(TOKEN, JoinToken::new)? {
         Some(token) => connector.with_join_token(token),
         None => connector,
+    })
+}
+
+/// Returns the name in the certificates of a job's tasks, if they share one.
+fn shared_tls_name(clerk: &Clerk) -> Option<String> {
+    clerk.assignment()?.tasks.values().find_map(|task| match &task.info.abilities.request_tls {
+        Some(RequestTls::Mutual { name }) => name.clone(),
+        _ => None,
     })
 }
 

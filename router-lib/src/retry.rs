@@ -191,6 +191,13 @@ impl<'a> Attempts<'a> {
         self.policy.may_leave_lost(task, is_idempotent)
     }
 
+    /// Gives the search for a task its whole time again.
+    #[cfg(feature = "keyed-without-drivers")]
+    pub(crate) fn restart_timeout(&mut self) {
+        let now = Instant::now();
+        (self.began, self.deadline) = (now, now + (self.deadline - self.began));
+    }
+
     /// Records the task of this attempt. With regions, it may be another replica than the target.
     pub(crate) const fn send_to(&mut self, task: SessionId) {
         self.last_task = Some(task);

@@ -109,6 +109,10 @@ impl Application for Handlers {
         true
     }
 
+    fn was_busy(&self, key: &NamedKey) -> bool {
+        self.marks.was_busy(&key.text)
+    }
+
     fn imported_alarm(&self, key: &NamedKey) -> Option<WallTime> {
         self.marks.imported_alarm(&key.text)
     }

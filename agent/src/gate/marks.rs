@@ -153,7 +153,11 @@ impl Marks {
 
     /// Returns true if a key must not move: it is busy, or the save may lack the end of its work.
     pub(super) fn is_busy(&self, key: &str, response: &HeaderMap) -> bool {
-        response.contains_key(BUSY) || self.lock().get(key).is_some_and(|it| it.was_busy)
+        response.contains_key(BUSY) || self.was_busy(key)
+    }
+
+    pub(super) fn was_busy(&self, key: &str) -> bool {
+        self.lock().get(key).is_some_and(|it| it.was_busy)
     }
 
     pub(super) fn note_imported_alarm(&self, key: &str, time: Option<WallTime>) {

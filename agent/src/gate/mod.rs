@@ -192,7 +192,7 @@ impl Gate {
         let store = self.setup.settled().and_then(|settled| settled.store.as_ref());
         if store.is_some_and(|store| !store.takes_alarms()) {
             return Err(UserError::new(
-                "the server has alarms, and the store has no place for them",
+                "the server has alarms or request ids, and the store has no place for them",
             )
             .try_this("run `mandoline store upgrade`"));
         }

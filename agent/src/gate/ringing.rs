@@ -58,7 +58,12 @@ impl ServerKeys {
         if time.is_none_or(|time| time > WallClock::default().now()) {
             return Ok(RingEnd::NotDue(time));
         }
-        if !permit.guard.still_owned() {
+        // The handler may tell other services of the state, so a crash must not undo that state.
+        let is_saved = match user.note_change() {
+            Ok(Some(ticket)) => user.until_saved(ticket).await.is_ok(),
+            other => other.is_ok(),
+        };
+        if !is_saved || !permit.guard.still_owned() {
             return Ok(RingEnd::Postponed);
         }
 

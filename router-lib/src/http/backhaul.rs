@@ -35,7 +35,7 @@
 //! ```
 
 mod error;
-mod task_clients;
+pub(super) mod task_clients;
 
 use std::pin::Pin;
 use std::sync::Arc;

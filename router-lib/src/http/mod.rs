@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | a gRPC client | [`channel::Channel`] | sends each call to its key's owner; replaces tonic's own channel |
 //! | an HTTP client | [`route::RouteLayer`] | does the same for any HTTP client that is a `tower::Service` |
+//! | a task that calls another service | [`client::Client`] | is such a client, with the task's certificate |
 //! | a server | [`ownership::OwnershipLayer`] | refuses requests for other keys, and names the owner |
 //! | a server | [`load::LoadLayer`] | counts the cost of requests, for the task's report |
 //! | a server that forwards | [`backhaul::BackhaulLayer`] | serves its own keys and forwards other requests |
@@ -66,6 +67,7 @@ pub mod channel;
 pub mod load;
 pub mod ownership;
 pub mod backhaul;
+pub mod client;
 
 #[cfg(test)]
 mod tests;

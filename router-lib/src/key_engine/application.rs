@@ -36,6 +36,16 @@ pub trait Application: Send + Sync + 'static {
         false
     }
 
+    /// Returns true if the last export has found work on the key that no request stands for.
+    fn was_busy(&self, _key: &NamedKey) -> bool {
+        false
+    }
+
+    /// Returns false if only other kinds of key have an alarm that follows from their state.
+    fn reads_alarm_of(&self, _key: &NamedKey) -> bool {
+        true
+    }
+
     /// Returns the alarm of a state that was just imported, or an earlier time if that is unknown.
     fn imported_alarm(&self, _key: &NamedKey) -> Option<WallTime> {
         None
@@ -94,14 +104,16 @@ pub struct HashedState {
     pub bytes: Bytes,
     /// Its alarm.
     pub alarm: Option<WallTime>,
-    /// The digest of both.
+    /// False if another version of the application may know an alarm. The row then keeps its time.
+    pub is_alarm_known: bool,
+    /// The digest of the state and its alarm.
     pub digest: StateDigest,
 }
 
 impl HashedState {
     /// Computes the digest.
     pub fn new(bytes: Bytes, alarm: Option<WallTime>) -> Self {
-        Self { digest: digest_of(&bytes, alarm), bytes, alarm }
+        Self { digest: digest_of(&bytes, alarm), bytes, alarm, is_alarm_known: true }
     }
 }
 

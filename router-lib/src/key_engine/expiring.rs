@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
+use futures_util::future::join_all;
 use mandoline_core::owner::key_table::{Export, NamedKey, Pressure};
 use mandoline_core::owner::store::{OldRow, OldRows, RowExpiry};
 use tokio::time::{Instant, sleep, timeout};
@@ -10,6 +11,7 @@ use crate::key_engine::alarms::LOOK_EVERY;
 use crate::key_engine::application::ExportError;
 use crate::key_engine::expiry_passes::ExpiryPasses;
 use crate::key_engine::loaded_keys::LoadedKeys;
+use crate::key_engine::permit::Permit;
 use crate::key_engine::saver::Saver;
 
 /// The most rows that one statement empties. Each may have 16 MiB, which the database has to free.
@@ -53,8 +55,8 @@ impl Expirer<'_> {
             let page = saver.ask_store(store.old_rows(job, first_row, cutoff)).await;
             let OldRows { rows, next } = page.ok()?;
             for rows in rows.chunks(EXPIRE_ROWS_MAX) {
-                let own: Vec<_> =
-                    rows.iter().filter_map(|row| self.begin_row(saver, row)).collect();
+                let own = join_all(rows.iter().map(|row| self.begin_row(saver, row))).await;
+                let own: Vec<_> = own.into_iter().flatten().collect();
                 if !own.is_empty() {
                     self.count(saver.ask_store(store.expire(job, &own)).await.ok()?);
                 }
@@ -68,10 +70,26 @@ impl Expirer<'_> {
         }
     }
 
-    fn begin_row(&self, saver: &Saver, row: &OldRow) -> Option<RowExpiry> {
+    async fn begin_row(&self, saver: &Saver, row: &OldRow) -> Option<RowExpiry> {
+        if self.keys.application.has_hidden_changes() {
+            self.save_hidden_changes(saver, &row.key).await?;
+        }
         let guard = saver.guard(&row.key)?;
         let date = self.passes.clock.now();
         self.keys.with(|table, now| table.begin_row_expiry(now, date, row, guard.fencing_token()))
+    }
+
+    /// A timer may have changed a loaded key since its last export, or may still be at work on it.
+    /// Returns `None` if the key has to stay. After a change, the table knows that the row is newer.
+    async fn save_hidden_changes(&self, saver: &Saver, key: &NamedKey) -> Option<()> {
+        if self.keys.with(|table, _| table.needs_claim(key)) {
+            return Some(());
+        }
+        let permit = Permit::try_acquire(&self.keys.status, key.hash).ok()??;
+        let permit = permit.enter(&saver.keys, key)?;
+        let user = permit.key_use.as_ref()?;
+        user.until_saved(user.note_change().ok()??).await.ok()?;
+        (!self.keys.application.was_busy(key)).then_some(())
     }
 
     async fn pass_memory(&self) -> Option<()> {

@@ -30,8 +30,8 @@ mod state_budget;
 mod saver;
 mod store_watch;
 mod ringing;
-mod expiring;
 mod permit;
+mod expiring;
 mod carry;
 
 use std::sync::Arc;

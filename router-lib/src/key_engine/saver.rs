@@ -76,6 +76,7 @@ struct Chain<'a> {
     state: Bytes,
     /// The alarm of that state, if the application has alarms.
     alarm: Option<WallTime>,
+    is_alarm_known: bool,
     reservation: Reservation,
     /// The token of the claim.
     token: Generation,
@@ -148,6 +149,7 @@ impl Saver {
             waiting_save: None,
             state: Bytes::new(),
             alarm: None,
+            is_alarm_known: true,
             reservation: self.budget.empty_reservation(),
             token: Generation::ZERO,
         };
@@ -290,7 +292,7 @@ impl Saver {
             };
             let exported = self.keys.application.export_if_changed(&chain.key, saved).await;
             drop(turn);
-            let HashedState { bytes, alarm, digest } = match exported {
+            let HashedState { bytes, alarm, is_alarm_known, digest } = match exported {
                 Ok(Some(state)) if Some(state.digest) != saved => state,
                 Ok(_) => {
                     return StepResult::Exported(saved.expect("only a saved state is unchanged"));
@@ -301,6 +303,7 @@ impl Saver {
             let Err(no_room) = chain.reservation.try_cover(bytes.len()) else {
                 chain.state = bytes;
                 chain.alarm = alarm;
+                chain.is_alarm_known = is_alarm_known;
                 return StepResult::Exported(digest);
             };
             drop(bytes);
@@ -313,7 +316,7 @@ impl Saver {
         let statement =
             chain.waiting_save.take().unwrap_or_else(|| self.keys.backlogs.saves.begin());
         let Chain { key, state, alarm, .. } = &*chain;
-        let alarms = self.keys.alarms.get().filter(|_| self.keys.application.knows_alarm_of(key));
+        let alarms = self.keys.alarms.get().filter(|_| chain.is_alarm_known);
         let knows_alarm = alarms.is_some() || state.is_empty();
         let row_alarm = if knows_alarm { (*alarm).into() } else { RowAlarm::Kept };
         let saved_at = Some(self.keys.clock.now());

@@ -101,7 +101,7 @@ impl Saver {
 
         // Only the application can read the alarm of a new state. So the row is due at once, and
         // the ring then finds the real time and saves it.
-        let alarms = self.keys.alarms.get();
+        let alarms = self.keys.alarms.get().filter(|_| self.keys.application.reads_alarm_of(key));
         let due = alarms.map(|alarms| alarms.clock.now());
         let done =
             self.ask_store(self.store.carry_out(&self.job, &key.row_key(), stamp, due)).await;

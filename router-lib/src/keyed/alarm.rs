@@ -1,21 +1,20 @@
-//! Calls the program's handler for the keys whose alarms are due.
+//! Calls the program's handler for a key whose alarm is due.
 
 use std::fmt::Display;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, TryFutureExt as _};
-use tokio::runtime::Handle;
-use tokio_util::task::AbortOnDropHandle;
 
-use crate::key_engine::{NamedKey, RingEnd};
+use crate::key_engine::RingEnd;
 use crate::keyed::entry::Entry;
 use crate::keyed::error::Error;
-use crate::keyed::map::{Keyed, MapInner, REQUEST_ENTRY};
-use crate::keyed::values::Value;
+use crate::keyed::map::{Keyed, REQUEST_ENTRY};
+use crate::keyed::request_id::Purpose;
+use crate::keyed::values::{SavedAlarm, Value};
 
-/// What a program has given to `Builder::alarm`.
+/// What a program has given to `alarm`.
 pub(super) struct AlarmHandler<T> {
     pub(super) time_of: fn(&T) -> Option<SystemTime>,
     handle: Box<dyn Fn(Entry<T>) -> Handling + Send + Sync>,
@@ -35,52 +34,44 @@ impl<T: Value> AlarmHandler<T> {
         let handle = move |entry| handle(entry).map_err(|error| format!("{error:#}")).boxed();
         Self { time_of, handle: Box::new(handle) }
     }
+}
 
-    /// Rings a map's alarms until its engine's thread ends. The handler runs on `runtime`, because
-    /// it may be as busy as the rest of the program.
-    pub(super) fn start(self, map: &Keyed<T>, runtime: Handle) {
-        // Dropping the program's last handle has to end the map.
-        let (handler, weak_map) = (Arc::new(self), Arc::downgrade(&map.0));
-        let ring = move |key| {
-            let ring = Arc::clone(&handler).ring(weak_map.clone(), key);
-            AbortOnDropHandle::new(runtime.spawn(ring)).unwrap_or_else(|_| {
-                Err("its handler has panicked, or its runtime has ended".into())
-            })
-        };
-        let engine = map.0.task.engine.clone();
-        drop(map.0.task.runtime.spawn(async move { engine.run_alarms(ring).await }));
-    }
-
-    async fn ring(
-        self: Arc<Self>,
-        map: Weak<MapInner<T>>,
-        key: NamedKey,
-    ) -> Result<RingEnd, String> {
-        let Some(map) = map.upgrade().map(Keyed) else { return Ok(RingEnd::Postponed) };
-        let entry = match map.admit(&key.text, false).await {
-            Err(Error::Rejected(_) | Error::Busy | Error::Overloaded) => {
-                return Ok(RingEnd::Postponed);
-            }
-            admitted => admitted.map_err(|error| error.to_string())?,
-        };
-        let saved_alarm = || {
-            let read = entry.hold().run(|user| map.0.values.read_alarm(user));
-            read.map_err(|error| error.to_string())
-        };
-
-        let time = saved_alarm().await?;
-        if time.is_none_or(|time| time > map.0.values.clock().now()) {
-            // The row may have another time than this version finds in its value.
-            let saved = entry.hold().run(|user| Ok(((), user.note_change()?))).await;
-            return saved.map(|()| RingEnd::NotDue(time)).map_err(|error| error.to_string());
+/// Rings a key's alarm, if its saved state says that this is due.
+pub(super) async fn ring<T: Value>(
+    map: Keyed<T>,
+    key: &str,
+    handler: Option<&AlarmHandler<T>>,
+) -> Result<RingEnd, String> {
+    let entry = match map.admit(key, false, Purpose::OwnWork).await {
+        Err(Error::Rejected(_) | Error::Busy | Error::Overloaded) => {
+            return Ok(RingEnd::Postponed);
         }
-        let handling = async { (self.handle)(entry.clone()).await };
-        REQUEST_ENTRY.scope(Arc::new(entry.clone()), handling).await?;
-        match saved_alarm().await? {
-            next if next == time => Err(UNCHANGED.to_owned()),
-            next => Ok(RingEnd::Handled(next)),
-        }
+        admitted => admitted.map_err(as_text)?,
+    };
+    let saved_alarm = || entry.hold().run(|user| map.values.read_alarm(user)).map_err(as_text);
+
+    let SavedAlarm { time, has_value } = saved_alarm().await?;
+    if time.is_none_or(|time| time > map.values.clock().now()) {
+        // The row may have another time than this version finds in its value.
+        entry.hold().run(|user| Ok(((), user.note_change()?))).await.map_err(as_text)?;
+        return Ok(RingEnd::NotDue(time));
     }
+    match handler.filter(|_| has_value) {
+        Some(handler) => {
+            let handling = async { (handler.handle)(entry.clone()).await };
+            REQUEST_ENTRY.scope(Arc::new(entry.clone()), handling).await?;
+        }
+        None => entry.hold().run(|user| map.values.forget_requests(user)).await.map_err(as_text)?,
+    }
+    match saved_alarm().await?.time {
+        next if next == time => Err(UNCHANGED.to_owned()),
+        next => Ok(RingEnd::Handled(next)),
+    }
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "it is an argument of map_err")]
+fn as_text(error: Error) -> String {
+    error.to_string()
 }
 
 const UNCHANGED: &str = "the value has the same time after its handler: let the handler change the value, so that it names a later time or none";

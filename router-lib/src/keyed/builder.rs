@@ -5,6 +5,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use mandoline_core::model::name::JobName;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -14,16 +16,17 @@ use crate::env::{EnvError, Environment};
 use crate::key_engine::{
     CarryConfig, EngineConfig, KeyEngine, KeyLimit, PeerGroup, Store, TaskStatus, WallClock,
 };
-use crate::keyed::alarm::AlarmHandler;
-use crate::keyed::codec::Codec;
 use crate::keyed::default_store::open_default_store;
 use crate::keyed::entry::Entry;
-use crate::keyed::error::StartError;
+use crate::keyed::error::{Error, StartError};
 use crate::keyed::hold::NewHolds;
-use crate::keyed::map::{Keyed, MapInner};
+use crate::keyed::kind::{AnyKind, Kind};
+use crate::keyed::kinds::Kinds;
+use crate::keyed::map::Keyed;
 use crate::keyed::running::TaskIdentity;
+use crate::keyed::shared::SharedMap;
 use crate::keyed::task::{DrainSteps, MapTask};
-use crate::keyed::values::{UpdateCheck, Value, ValueSettings, Values};
+use crate::keyed::values::{MapSettings, UpdateCheck, Value};
 use crate::runtime_thread::{CALLBACKS_MAX, spawn_thread};
 use crate::slicelet::{self, Slicelet};
 
@@ -39,6 +42,13 @@ const MOVE_TIME_PER_KEY: Duration = Duration::from_micros(20);
 /// The configuration of a map.
 #[must_use = "nothing happens before `start`"]
 pub struct Builder<T> {
+    unnamed: Kind<T>,
+    named: Vec<Arc<dyn AnyKind>>,
+    pub(crate) task: TaskSettings,
+}
+
+/// The settings that all kinds of key share.
+pub(crate) struct TaskSettings {
     slicelet: slicelet::Builder,
     /// The environment may give another one than the advertised address.
     listen_address: Option<String>,
@@ -46,9 +56,7 @@ pub struct Builder<T> {
     store: Option<Arc<dyn Store>>,
     /// Whether the program has chosen a store or none, so that the environment does not.
     has_chosen_store: bool,
-    codec: Codec,
     checks_updates: bool,
-    alarm: Option<AlarmHandler<T>>,
     pub(crate) clock: WallClock,
 }
 
@@ -57,8 +65,9 @@ impl<T: Value> Keyed<T> {
     /// `mandoline dev --linked` sets. Fails if a variable is missing or invalid.
     pub fn from_env(job: &str) -> Result<Builder<T>, EnvError> {
         let environment = Environment::read_for(job)?;
-        let listen_address = Some(environment.listen_address().to_owned());
-        Ok(Builder { listen_address, ..Self::builder(environment.slicelet()) })
+        let mut builder = Self::builder(environment.slicelet());
+        builder.task.listen_address = Some(environment.listen_address().to_owned());
+        Ok(builder)
     }
 
     /// Configures a task from a slicelet's builder. Unless the task's address is on loopback, the
@@ -66,22 +75,21 @@ impl<T: Value> Keyed<T> {
     ///
     /// The map replaces the callbacks `on_added`, `on_finish`, `on_release` and `on_removed`.
     pub fn builder(slicelet: slicelet::Builder) -> Builder<T> {
-        Builder {
+        let task = TaskSettings {
             slicelet,
             listen_address: None,
             max_keys: None,
             store: None,
             has_chosen_store: false,
-            codec: Codec::default(),
             checks_updates: true,
-            alarm: None,
             clock: WallClock::default(),
-        }
+        };
+        Builder { unnamed: Kind::unnamed(), named: Vec::new(), task }
     }
 }
 
 impl<T: Value> Builder<T> {
-    /// Sets the most keys with a value in this task. The default is a million.
+    /// Sets the most keys with a value in this task, of all kinds. The default is a million.
     ///
     /// A full task evicts nothing. It rejects new keys, also those of a task that drains, so leave
     /// room for these.
@@ -89,23 +97,23 @@ impl<T: Value> Builder<T> {
     /// With a store, this limits only the keys in memory, and the default is 100,000. The task
     /// evicts the least recently used ones, and loads them again on demand.
     pub const fn max_keys(mut self, max_keys: usize) -> Self {
-        self.max_keys = Some(max_keys);
+        self.task.max_keys = Some(max_keys);
         self
     }
 
     /// Saves the values in this database, and not in the one that `MANDOLINE_STORE` names. The
     /// crate `mandoline-store` opens one. All tasks of a job need the same.
     pub fn store(mut self, store: impl Store) -> Self {
-        self.store = Some(Arc::new(store));
-        self.has_chosen_store = true;
+        self.task.store = Some(Arc::new(store));
+        self.task.has_chosen_store = true;
         self
     }
 
     /// Keeps the values only in memory, as `MANDOLINE_STORE=memory` does. They move with their
     /// keys, but a crash loses those of its task, and a stop of all tasks loses all.
     pub fn memory_only(mut self) -> Self {
-        self.store = None;
-        self.has_chosen_store = true;
+        self.task.store = None;
+        self.task.has_chosen_store = true;
         self
     }
 
@@ -149,14 +157,49 @@ impl<T: Value> Builder<T> {
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: Display,
     {
-        self.alarm = Some(AlarmHandler::new(time_of, handle));
+        self.unnamed = self.unnamed.alarm(time_of, handle);
+        self
+    }
+
+    /// Answers calls from the job's tasks, as [`Kind::on_call`] does.
+    pub fn on_call<M, R, F>(
+        mut self,
+        handle: impl Fn(Entry<T>, M) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        M: Serialize + DeserializeOwned,
+        R: Serialize + DeserializeOwned,
+        F: Future<Output = Result<R, Error>> + Send + 'static,
+    {
+        self.unnamed = self.unnamed.on_call(handle);
+        self
+    }
+
+    /// Lets [`Entry::once`] recognise repeated requests, as [`Kind::remember_requests`] does.
+    pub fn remember_requests(mut self, duration: Duration) -> Self {
+        self.unnamed = self.unnamed.remember_requests(duration);
+        self
+    }
+
+    /// Deletes values that have not changed for this long, as [`Kind::expire_after`] does.
+    pub fn expire_after(mut self, duration: Duration) -> Self {
+        self.unnamed = self.unnamed.expire_after(duration);
+        self
+    }
+
+    /// Adds a kind of key with another type of value. The kinds share the task, the job and the
+    /// store, but have separate values: the auction `42` is not the wallet `42`.
+    ///
+    /// [`Keyed::kind`] returns a kind's handle, whose layer gives its routes their entries.
+    pub fn kind<U: Value>(mut self, kind: Kind<U>) -> Self {
+        self.named.push(Arc::new(kind));
         self
     }
 
     /// Lets this version read a value even if that drops fields which it does not know, for good.
     /// By default it refuses such a value. The outermost struct keeps its unknown fields anyway.
     pub const fn allow_dropped_fields(mut self) -> Self {
-        self.codec.may_drop_fields = true;
+        self.unnamed.codec.may_drop_fields = true;
         self
     }
 
@@ -166,13 +209,13 @@ impl<T: Value> Builder<T> {
     /// that, a value that cannot be read back shows only when its key has to move, and a stop then
     /// loses it. And a panic in an update cannot be undone: see [`super::Error::ValueLost`].
     pub const fn unchecked_updates(mut self) -> Self {
-        self.checks_updates = false;
+        self.task.checks_updates = false;
         self
     }
 
     /// Changes the settings of the slicelet, such as its `grace`, `finish_within` or labels.
     pub fn slicelet(mut self, change: impl FnOnce(slicelet::Builder) -> slicelet::Builder) -> Self {
-        self.slicelet = change(self.slicelet);
+        self.task.slicelet = change(self.task.slicelet);
         self
     }
 
@@ -187,58 +230,79 @@ impl<T: Value> Builder<T> {
     /// Fails if a setting is invalid, if `MANDOLINE_STORE` is missing, if the store, a port or a
     /// thread cannot be opened, or if another map of this process runs as the same task. An
     /// unreachable assigner is no error, because the task retries.
-    pub fn start(mut self) -> Result<Keyed<T>, StartError> {
+    pub fn start(self) -> Result<Keyed<T>, StartError> {
+        let (task, kinds) = self.into_parts()?;
+        task.start(&kinds)
+    }
+
+    pub(crate) fn into_parts(self) -> Result<(TaskSettings, Kinds), StartError> {
+        let kinds = [vec![Arc::new(self.unnamed) as _], self.named].concat();
+        Ok((self.task, Kinds::new(kinds)?))
+    }
+}
+
+impl TaskSettings {
+    /// Uses a test service's store, unless the test has chosen another one or none.
+    #[cfg(all(feature = "testing", feature = "keyed"))]
+    pub(crate) fn offer_store(&mut self, store: impl Store) {
+        if !self.has_chosen_store {
+            self.store = Some(Arc::new(store));
+        }
+    }
+
+    fn start<T: Value>(mut self, kinds: &Kinds) -> Result<Keyed<T>, StartError> {
         if self.slicelet.movable.is_some() {
             return Err(StartError::OwnState);
         }
-        if self.alarm.is_some() && Handle::try_current().is_err() {
+        if kinds.has_handlers() && Handle::try_current().is_err() {
             return Err(StartError::NoRuntime);
         }
-        self.check_store()?;
+        self.check_store(kinds)?;
         if !self.slicelet.ensure_peer_port() {
             return Err(StartError::NoPeerPort);
         }
         self.slicelet.job_and_assigners()?;
         if !self.has_chosen_store {
             self.store = open_default_store(&self.slicelet)?;
-            self.check_store()?;
+            self.check_store(kinds)?;
         }
-        TaskIdentity::of(&self.slicelet).start_once(|| self.start_threads())
+        TaskIdentity::of(&self.slicelet).start_once(|| self.start_threads(kinds))
     }
 
-    fn check_store(&self) -> Result<(), StartError> {
+    fn check_store(&self, kinds: &Kinds) -> Result<(), StartError> {
         let Some(store) = &self.store else { return Ok(()) };
         if store.is_local() && self.slicelet.loopback_ip().is_none() {
             return Err(StartError::LocalStore);
         }
-        if self.alarm.is_some() && !store.takes_alarms() {
-            return Err(StartError::StoreWithoutAlarms);
+        if kinds.need_newest_store() && !store.takes_alarms() {
+            return Err(StartError::OldStore);
         }
         Ok(())
     }
 
-    fn start_threads(self) -> Result<Keyed<T>, StartError> {
+    fn start_threads<T: Value>(self, kinds: &Kinds) -> Result<Keyed<T>, StartError> {
         let clerk = self.clerk().start()?;
         let group = PeerGroup::default();
         let start = |builder: slicelet::Builder| builder.peer_routes(group.routes()).start();
-        let map = self.assemble(group.clone(), clerk, |it| start(it).map(Arc::new))?;
+        let map = self.assemble(kinds, group.clone(), clerk, |it| start(it).map(Arc::new))?;
         // The thread ends when this does.
-        drop(map.0.task.runtime.spawn(Arc::clone(&map.0.task).run()));
+        drop(map.shared.task.runtime.spawn(Arc::clone(&map.shared.task).run()));
         Ok(map)
     }
 
     /// Starts the engine on a thread, and the slicelet by `start`. The caller runs the map's task.
-    pub(crate) fn assemble(
+    pub(crate) fn assemble<T: Value>(
         self,
+        kinds: &Kinds,
         group: PeerGroup,
         clerk: Clerk,
         start: impl FnOnce(slicelet::Builder) -> Result<Arc<Slicelet>, slicelet::StartError>,
     ) -> Result<Keyed<T>, slicelet::StartError> {
-        let values = Arc::new(Values::new(self.value_settings()));
+        let values = Arc::new(kinds.new_values(&self.map_settings()));
         let status = Arc::new(TaskStatus::new(Arc::default()));
-        let config = self.engine_config(group)?;
+        let config = self.engine_config(kinds, group)?;
         let engine = KeyEngine::new(Arc::clone(&values) as _, Arc::clone(&status), config);
-        if self.alarm.is_some() {
+        if kinds.has_alarms() {
             engine.enable_alarms(self.clock);
         }
 
@@ -266,11 +330,11 @@ impl<T: Value> Builder<T> {
             steps,
             outcome: OnceLock::new(),
         });
-        let map = Keyed(Arc::new(MapInner { values, task, clerk, listen_address }));
-        if let Some(alarm) = self.alarm {
-            alarm.start(&map, Handle::current());
+        let map = Arc::new(SharedMap { values, task, store: self.store, clerk, listen_address });
+        if kinds.has_handlers() {
+            kinds.start_handlers(&map, &Handle::current());
         }
-        Ok(map)
+        Ok(Keyed::of_kind(map).expect("the unnamed kind has this type"))
     }
 
     /// Configures the clerk from the slicelet's settings, which may override the environment. A key
@@ -280,19 +344,13 @@ impl<T: Value> Builder<T> {
         Clerk::builder(job).sources(assigners).named(task).connector(connector.clone().unshared())
     }
 
-    fn value_settings(&self) -> ValueSettings<T> {
+    fn map_settings(&self) -> MapSettings {
         let update_check = match self.store {
             Some(_) => UpdateCheck::Store,
             None if self.checks_updates => UpdateCheck::Backup,
             None => UpdateCheck::None,
         };
-        ValueSettings {
-            max_keys: self.key_count_max(),
-            codec: self.codec,
-            update_check,
-            alarm_of: self.alarm.as_ref().map(|alarm| alarm.time_of),
-            clock: self.clock.clone(),
-        }
+        MapSettings { max_keys: self.key_count_max(), update_check, clock: self.clock.clone() }
     }
 
     fn key_count_max(&self) -> usize {
@@ -300,7 +358,11 @@ impl<T: Value> Builder<T> {
         self.max_keys.unwrap_or(default)
     }
 
-    fn engine_config(&self, group: PeerGroup) -> Result<EngineConfig, slicelet::StartError> {
+    fn engine_config(
+        &self,
+        kinds: &Kinds,
+        group: PeerGroup,
+    ) -> Result<EngineConfig, slicelet::StartError> {
         let slicelet::Builder { job, peer_tls, .. } = &self.slicelet;
         let carry = CarryConfig {
             job: JobName::new(job)
@@ -321,6 +383,8 @@ impl<T: Value> Builder<T> {
             // Any part of a request may be the key, also one that holds a secret.
             has_public_keys: false,
             carry: Some(carry),
+            expiry: kinds.expiry(),
+            clock: self.clock.clone(),
         })
     }
 }

@@ -123,6 +123,20 @@ impl Codec {
     }
 }
 
+/// Serialises a call's message, or a result. Its reader may ignore the fields that it does not know.
+pub(super) fn write_message<M: Serialize + DeserializeOwned>(
+    message: &M,
+) -> Result<Box<[u8]>, String> {
+    Codec { may_drop_fields: true }.encode(message, &UnknownFields::default())
+}
+
+pub(super) fn read_message<M: DeserializeOwned>(bytes: &[u8]) -> Result<M, String> {
+    let name = type_name::<M>();
+    read_any_form(bytes).map(|(message, _)| message).map_err(|cause| {
+        format!("a message cannot be read as {name} ({cause}): use the same type on both sides")
+    })
+}
+
 /// Runs the user's code, and returns `None` if it panics. The panic hook has printed the message.
 pub(super) fn catch_panic<R>(call: impl FnOnce() -> R) -> Option<R> {
     catch_unwind(AssertUnwindSafe(call)).ok()

@@ -1,7 +1,7 @@
 //! A request's access to the value of its key.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::SystemTime;
 
 use futures_util::Stream;
@@ -11,6 +11,9 @@ use mandoline_core::model::generation::Generation;
 
 use crate::keyed::error::Error;
 use crate::keyed::hold::Hold;
+use crate::keyed::request_id::Purpose;
+use crate::keyed::shared::SharedMap;
+use crate::keyed::slot_value::SlotValue;
 use crate::keyed::values::{Effect, Value, Values};
 
 /// Access to the value of one key that this task owns.
@@ -27,15 +30,17 @@ use crate::keyed::values::{Effect, Value, Values};
 /// With the feature `axum`, this is an extractor.
 pub struct Entry<T>(Arc<EntryInner<T>>);
 
-struct EntryInner<T> {
-    values: Arc<Values<T>>,
-    hold: Arc<Hold>,
-    token: Generation,
+pub(super) struct EntryInner<T> {
+    pub(super) values: Arc<Values<T>>,
+    pub(super) map: Weak<SharedMap>,
+    pub(super) hold: Arc<Hold>,
+    pub(super) token: Generation,
+    pub(super) purpose: Purpose,
 }
 
 impl<T: Value> Entry<T> {
-    pub(super) fn new(values: Arc<Values<T>>, hold: Arc<Hold>, token: Generation) -> Self {
-        Self(Arc::new(EntryInner { values, hold, token }))
+    pub(super) fn new(inner: EntryInner<T>) -> Self {
+        Self(Arc::new(inner))
     }
 
     /// Returns the entry of a gRPC call. Fails unless the call has passed the map's layer.
@@ -50,7 +55,19 @@ impl<T: Value> Entry<T> {
 
     /// Calls `read` with the value. A key without one reads as the default, and stores nothing.
     pub async fn read<R>(&self, read: impl FnOnce(&T) -> R) -> Result<R, Error> {
+        let read = |value: Option<&T>| match value {
+            Some(value) => read(value),
+            None => read(&T::default()),
+        };
         self.hold().run(|user| self.0.values.read(user, read)).await
+    }
+
+    /// Returns a copy of the value, or `None` if the key has no value.
+    pub async fn get(&self) -> Result<Option<T>, Error>
+    where
+        T: Clone,
+    {
+        self.hold().run(|user| self.0.values.read(user, |value| value.cloned())).await
     }
 
     /// Calls `change` with the value. A key without one gets the default first.
@@ -62,7 +79,7 @@ impl<T: Value> Entry<T> {
     /// The update is undone if `change` panics ([`Error::Panicked`]), or if the value cannot be
     /// serialised and read back ([`Error::InvalidValue`]). Fields that serde skips are then reset.
     pub async fn update<R>(&self, change: impl FnOnce(&mut T) -> R) -> Result<R, Error> {
-        let change = |value: &mut T, _| (change(value), Effect::Changed);
+        let change = |held: &mut SlotValue<T>| (change(held.value_or_default()), Effect::Changed);
         self.hold().write(|user| self.0.values.update(user, change)).await
     }
 
@@ -94,20 +111,13 @@ impl<T: Value> Entry<T> {
     where
         T: Clone,
     {
-        let change = |value: &mut T, is_new: bool| {
-            let mut copy = (!is_new).then(|| value.clone());
-            let result = change(&mut copy);
-            let effect = match copy {
-                _ if result.is_err() => Effect::Unchanged,
-                None => Effect::Removed,
-                Some(copy) => {
-                    *value = copy;
-                    Effect::Changed
-                }
-            };
-            (result, effect)
-        };
-        self.hold().write(|user| self.0.values.update(user, change)).await?
+        self.try_change(|held| {
+            let mut copy = held.value()?.cloned();
+            let result = change(&mut copy)?;
+            held.replace(copy);
+            Ok((result, Effect::Changed))
+        })
+        .await
     }
 
     /// Yields what `view` makes of the value: at once, and then after each change, once that is
@@ -133,8 +143,8 @@ impl<T: Value> Entry<T> {
         })
     }
 
-    /// Deletes the value and returns it, which makes room for another key. After
-    /// [`Error::Damaged`], the returned value may be half changed.
+    /// Deletes the value and returns it. That makes room for another key, once this one has
+    /// forgotten its requests. After [`Error::Damaged`], the returned value may be half changed.
     pub async fn remove(&self) -> Result<Option<T>, Error> {
         self.hold().write(|user| self.0.values.remove(user)).await
     }
@@ -159,6 +169,11 @@ impl<T: Value> Entry<T> {
         &self.hold().key.text
     }
 
+    /// Returns the id by which [`Self::once`] knows the request, if its kind remembers requests.
+    pub fn request_id(&self) -> Option<&str> {
+        if let Purpose::Request(Some(id)) = self.purpose() { Some(&id.text) } else { None }
+    }
+
     /// Returns the key's fencing token, for storage of your own: see [`crate::fence`].
     pub fn fencing_token(&self) -> Generation {
         self.0.token
@@ -168,8 +183,28 @@ impl<T: Value> Entry<T> {
         &self.0.hold
     }
 
-    pub(super) fn is_in(&self, values: &Arc<Values<T>>) -> bool {
-        Arc::ptr_eq(&self.0.values, values)
+    pub(super) fn values(&self) -> &Arc<Values<T>> {
+        &self.0.values
+    }
+
+    pub(super) fn map(&self) -> Result<Arc<SharedMap>, Error> {
+        self.0.map.upgrade().ok_or(Error::KeyLeft)
+    }
+
+    pub(super) fn purpose(&self) -> &Purpose {
+        &self.0.purpose
+    }
+
+    /// Runs a change that leaves the state alone if it fails.
+    pub(super) async fn try_change<R, E: From<Error>>(
+        &self,
+        change: impl FnOnce(&mut SlotValue<T>) -> Result<(R, Effect), E>,
+    ) -> Result<R, E> {
+        let change = |held: &mut SlotValue<T>| match change(held) {
+            Ok((result, effect)) => (Ok(result), effect),
+            Err(error) => (Err(error), Effect::Unchanged),
+        };
+        self.hold().write(|user| self.0.values.update(user, change)).await?
     }
 }
 

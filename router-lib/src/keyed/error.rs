@@ -94,6 +94,26 @@ pub enum Error {
         "Keyed cannot use a key that is typed, grouped or in the body: take it from the path, the query, a header or a cookie"
     )]
     UnsupportedKey,
+    /// The header `Idempotency-Key` is invalid: 400 or `INVALID_ARGUMENT`.
+    #[error(
+        "the Idempotency-Key is invalid: send one header with 1 to {REQUEST_ID_MAX_BYTES} visible ASCII characters, such as a UUID"
+    )]
+    InvalidRequestId,
+    /// The request's id is that of another request, and nothing was done: 422 or `ALREADY_EXISTS`.
+    #[error(
+        "the Idempotency-Key was used with another caller, method, path or body: give each request its own"
+    )]
+    RequestIdReused,
+    /// The key remembers as many requests as it can, and nothing was done: 429 or
+    /// `RESOURCE_EXHAUSTED`.
+    #[error("the key cannot remember a further Idempotency-Key yet: retry later")]
+    TooManyRequestIds,
+    /// A call to a key has failed, and may have had an effect: 502 or `INTERNAL`.
+    #[error("a call to another key has failed: {0}")]
+    CallFailed(String),
+    /// The program uses something that it has not set up: 500 or `INTERNAL`.
+    #[error("{0}")]
+    Misconfigured(&'static str),
     /// The job is an affinity job: 500 or `INTERNAL`.
     #[error("{NOT_EXCLUSIVE}")]
     NotExclusive,
@@ -127,15 +147,20 @@ impl Error {
             Self::KeyTooLong => {
                 (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, Code::InvalidArgument)
             }
-            Self::OtherKey => (StatusCode::BAD_GATEWAY, Code::Internal),
+            Self::OtherKey | Self::CallFailed(_) => (StatusCode::BAD_GATEWAY, Code::Internal),
             Self::Full { .. } => (StatusCode::INSUFFICIENT_STORAGE, Code::ResourceExhausted),
-            Self::KeyEncoding => (StatusCode::BAD_REQUEST, Code::InvalidArgument),
+            Self::KeyEncoding | Self::InvalidRequestId => {
+                (StatusCode::BAD_REQUEST, Code::InvalidArgument)
+            }
+            Self::RequestIdReused => (StatusCode::UNPROCESSABLE_ENTITY, Code::AlreadyExists),
+            Self::TooManyRequestIds => (StatusCode::TOO_MANY_REQUESTS, Code::ResourceExhausted),
             Self::Panicked
             | Self::InvalidValue
             | Self::ValueLost
             | Self::Damaged
             | Self::NoLayer
             | Self::UnsupportedKey
+            | Self::Misconfigured(_)
             | Self::NotExclusive => (StatusCode::INTERNAL_SERVER_ERROR, Code::Internal),
         })
     }
@@ -209,18 +234,23 @@ pub enum StartError {
         "tasks on other hosts cannot share an SQLite file: use PostgreSQL, or an address on loopback"
     )]
     LocalStore,
-    /// The map has alarms, and its store has the tables of Mandoline 0.1.1.
-    #[error("the store's tables have no place for alarms: run `mandoline store upgrade`")]
-    StoreWithoutAlarms,
-    /// The map has alarms, and was started outside of a tokio runtime.
-    #[error("the handler of alarms needs a tokio runtime: call start from within one")]
+    /// The map has alarms, request ids or kinds, and its store has the tables of Mandoline 0.1.1.
+    #[error(
+        "the store's tables have no place for alarms, request ids or kinds of key: run `mandoline store upgrade`"
+    )]
+    OldStore,
+    /// The map has alarms, request ids or calls, and was started outside of a tokio runtime.
+    #[error("alarms, request ids and calls need a tokio runtime: call start from within one")]
     NoRuntime,
+    /// The settings of a kind of key are invalid.
+    #[error("a kind of key is invalid: {0}")]
+    Kind(String),
     /// The slicelet's builder has state of its own.
     #[error("Keyed moves its values itself: remove the call of state from the slicelet's builder")]
     OwnState,
     /// Another map of this process runs as the same task.
     #[error(
-        "this process already has a map for task {task} of job {job}, and two would overwrite each other's values: keep both kinds of value in one map, such as in an enum, or give the second map another job by Keyed::builder (MANDOLINE_JOB overrides the name in Keyed::from_env)"
+        "this process already has a map for task {task} of job {job}, and two would overwrite each other's values: add the second type to the first map by Builder::kind, or give the second map another job by Keyed::builder (MANDOLINE_JOB overrides the name in Keyed::from_env)"
     )]
     #[non_exhaustive]
     SecondMap {
@@ -257,5 +287,7 @@ pub enum DrainError {
     NotExclusive,
 }
 
+/// The limit of Stripe and of others, which has room for any UUID with a prefix.
+pub(super) const REQUEST_ID_MAX_BYTES: usize = 255;
 pub(super) const NOT_SAVED: &str = "the key's value was not saved, so the request may or may not have had an effect: see the task's log for the cause";
 const NOT_EXCLUSIVE: &str = "Keyed needs an exclusive job, because two tasks may change the same key in an affinity job: create a job with `consistency: exclusive`";

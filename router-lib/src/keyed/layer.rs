@@ -26,6 +26,7 @@ use crate::keyed::body::{BodyPermit, BoxedBody, FramePoll, KeyedBody, boxed};
 use crate::keyed::entry::Entry;
 use crate::keyed::error::Error;
 use crate::keyed::map::{Keyed, REQUEST_ENTRY};
+use crate::keyed::request_id::{Purpose, RequestId};
 use crate::keyed::saved_output::when_saved;
 use crate::keyed::task::MapTask;
 use crate::keyed::values::Value;
@@ -75,7 +76,7 @@ impl<T: Value> Keyed<T> {
     /// Does the same with your own [`Routing`], such as one with another timeout or with gateways.
     pub fn backhaul_routed(&self, routing: Routing) -> KeyedLayer<T> {
         let layer = self.ownership(routing.key().clone());
-        let backhaul = Backhaul::new(&self.0.task.name, Arc::clone(self.slicelet()), routing);
+        let backhaul = Backhaul::new(&self.shared.task.name, Arc::clone(self.slicelet()), routing);
         KeyedLayer { backhaul: Some(backhaul), ..layer }
     }
 }
@@ -119,7 +120,7 @@ where
                     // A ready service may hold capacity, such as a place in a concurrency limit.
                     drop(inner);
                     let request = Request::from_parts(head, body);
-                    Ok(forward(&layer.map.0.task, backhaul, request, &refused).await)
+                    Ok(forward(&layer.map.shared.task, backhaul, request, &refused).await)
                 }
                 (Err(error), _) => Ok(error_response(&error, is_grpc(&head.headers))),
             }
@@ -132,7 +133,10 @@ impl<T: Value> KeyedLayer<T> {
         let key = self.key.as_ref().ok_or(Error::UnsupportedKey)?;
         let bytes = key.bytes(head).map_err(Rejection::NoKey)?;
         let text = str::from_utf8(&bytes).map_err(|_| Error::KeyEncoding)?;
-        self.map.admit(text, key.is_public()).await
+        let request = self.map.values.remember_for().map(|_| RequestId::of_request(head));
+        self.map
+            .admit(text, key.is_public(), Purpose::Request(request.transpose()?.flatten()))
+            .await
     }
 
     /// Returns false if the request is safer with the proxy that has sent it.
@@ -181,7 +185,7 @@ impl<T: Value> KeyedLayer<T> {
         }
         let kind = StreamKind::of(&method, response.headers());
         let mut response = response.map(boxed);
-        if self.map.0.task.engine.has_store() {
+        if self.map.shared.task.engine.has_store() {
             let saved = Box::pin(when_saved(response, Arc::clone(entry.hold()), kind));
             response = match REQUEST_ENTRY.scope(Arc::clone(&entry) as _, saved).await {
                 Ok(response) => response,

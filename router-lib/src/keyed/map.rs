@@ -12,9 +12,11 @@ use tokio::time::timeout;
 
 use crate::clerk::Clerk;
 use crate::http::rejection::Rejection;
-use crate::key_engine::{NamedKey, STORED_KEY_MAX_BYTES};
-use crate::keyed::entry::Entry;
+use crate::key_engine::STORED_KEY_MAX_BYTES;
+use crate::keyed::entry::{Entry, EntryInner};
 use crate::keyed::error::{DrainError, Error, StartError};
+use crate::keyed::request_id::Purpose;
+use crate::keyed::shared::SharedMap;
 use crate::keyed::task::MapTask;
 use crate::keyed::values::{Value, Values};
 use crate::slicelet::Slicelet;
@@ -22,6 +24,9 @@ use crate::startup_warning::warn_or_print;
 
 /// The longest wait for a closed key. A proxy holds a request as long.
 const ADMIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+const NO_KIND: &str =
+    "the map has no kind of key with this type of value: give one to Builder::kind";
 
 tokio::task_local! {
     /// The `Entry` of the request whose handler or body is being polled.
@@ -32,13 +37,9 @@ tokio::task_local! {
 ///
 /// Clones and layers share the map. Dropping the last of them ends the task at once and loses its
 /// values, so drain it first.
-pub struct Keyed<T>(pub(super) Arc<MapInner<T>>);
-
-pub(super) struct MapInner<T> {
+pub struct Keyed<T> {
+    pub(super) shared: Arc<SharedMap>,
     pub(super) values: Arc<Values<T>>,
-    pub(super) task: Arc<MapTask>,
-    pub(super) clerk: Clerk,
-    pub(super) listen_address: String,
 }
 
 impl<T: Value> Keyed<T> {
@@ -54,30 +55,33 @@ impl<T: Value> Keyed<T> {
     /// Returns [`Error::Rejected`] if this task cannot serve the key, with the owner if it is
     /// known. A key must have 1 byte to 8 KiB, or to 1 KiB with a store.
     pub async fn entry(&self, key: &str) -> Result<Entry<T>, Error> {
-        match key.len() {
-            0 => return Err(Rejection::NoKey(KeyError::Empty).into()),
-            1..=KEY_MAX_BYTES => {}
-            length => return Err(Rejection::NoKey(KeyError::TooLong(length)).into()),
-        }
+        self.check_key(key)?;
         if let Ok(Some(entry)) = REQUEST_ENTRY.try_with(|it| it.downcast_ref::<Entry<T>>().cloned())
-            && entry.is_in(&self.0.values)
+            && Arc::ptr_eq(entry.values(), &self.values)
             && entry.key() == key
         {
             return Ok(entry);
         }
-        let entry = self.admit(key, false).await?;
-        self.slicelet().count_at(entry.hold().key.hash, 1.0).expect("1 is a valid cost");
+        let entry = self.admit(key, false, Purpose::OwnWork).await?;
+        self.count_load(&entry);
         Ok(entry)
+    }
+
+    /// Returns the handle for the kind of key whose values have the type `U`: see
+    /// [`Builder::kind`](super::Builder::kind). It shares this one's task.
+    pub fn kind<U: Value>(&self) -> Result<Keyed<U>, Error> {
+        Keyed::of_kind(Arc::clone(&self.shared))
     }
 
     /// Returns the address at which the program has to listen for requests.
     pub fn address(&self) -> &str {
-        &self.0.listen_address
+        &self.shared.listen_address
     }
 
-    /// Counts the values in this task's memory. During a move, both tasks may count a value.
+    /// Counts the values of this kind in this task's memory. During a move, both tasks may count a
+    /// value. A deleted key counts while it remembers requests.
     pub fn len(&self) -> usize {
-        self.0.values.len()
+        self.values.len()
     }
 
     /// Returns true if this task has no value in its memory.
@@ -87,26 +91,26 @@ impl<T: Value> Keyed<T> {
 
     /// Returns the task's slicelet. Stop the task by [`Keyed::drain`] and not by the slicelet.
     pub fn slicelet(&self) -> &Arc<Slicelet> {
-        &self.0.task.slicelet
+        &self.shared.task.slicelet
     }
 
     /// Returns a clerk of the job, which finds the owners of other keys.
     pub fn clerk(&self) -> &Clerk {
-        &self.0.clerk
+        &self.shared.clerk
     }
 
     /// Waits until the task owns its first keys, as [`Slicelet::ready`] does. A server need not
     /// wait for this. Fails if the leader refuses the task, or if the job is not exclusive.
     pub async fn ready(&self) -> Result<(), StartError> {
         let ready = self.slicelet().ready().await;
-        if self.0.task.has_affinity_job() { Err(StartError::NotExclusive) } else { Ok(ready?) }
+        if self.shared.task.has_affinity_job() { Err(StartError::NotExclusive) } else { Ok(ready?) }
     }
 
     /// Waits for SIGTERM or Ctrl-C, and then drains as [`Keyed::drained_on`] does. A second signal
     /// gives up the keys that have not moved yet. Signals count from this call on, even before the
     /// future is polled.
     pub fn drained_on_signal(&self) -> impl Future<Output = ()> + Send + use<T> {
-        if let Err(error) = follow_signals(&self.0.task) {
+        if let Err(error) = follow_signals(&self.shared.task) {
             warn_or_print(&format!(
                 "cannot listen for signals ({error}): run `mandoline task drain` before you stop this task"
             ));
@@ -122,7 +126,7 @@ impl<T: Value> Keyed<T> {
     pub fn drained_on<F: Future>(&self, stop: F) -> impl Future<Output = ()> + use<T, F> {
         let map = self.clone();
         async move {
-            let task = &map.0.task;
+            let task = &map.shared.task;
             task.steps.left.run_until_cancelled(stop).await;
             task.begin_drain();
             task.steps.left.cancelled().await;
@@ -138,7 +142,7 @@ impl<T: Value> Keyed<T> {
     /// Fails if values were lost or responses cut, such as when this is the last task of a job
     /// without a store.
     pub async fn drain(&self) -> Result<(), DrainError> {
-        let task = &self.0.task;
+        let task = &self.shared.task;
         task.begin_drain();
         task.steps.ended.cancelled().await;
         let outcome = task.outcome.get().expect("a task has an outcome before it ends").clone();
@@ -152,13 +156,38 @@ impl<T: Value> Keyed<T> {
         }
     }
 
-    /// Makes an entry without counting load. Operators see the text of a key that `is_public`.
-    pub(super) async fn admit(&self, text: &str, is_public: bool) -> Result<Entry<T>, Error> {
-        let MapInner { values, task, .. } = &*self.0;
-        if text.len() > STORED_KEY_MAX_BYTES && task.engine.has_store() {
-            return Err(Error::KeyTooLong);
+    pub(super) fn of_kind(shared: Arc<SharedMap>) -> Result<Self, Error> {
+        let values = shared.values.of_type().ok_or(Error::Misconfigured(NO_KIND))?;
+        Ok(Self { shared, values })
+    }
+
+    pub(super) fn check_key(&self, key: &str) -> Result<(), Error> {
+        match key.len() {
+            0 => Err(Rejection::NoKey(KeyError::Empty).into()),
+            length if length > KEY_MAX_BYTES => {
+                Err(Rejection::NoKey(KeyError::TooLong(length)).into())
+            }
+            length if length > STORED_KEY_MAX_BYTES && self.shared.store.is_some() => {
+                Err(Error::KeyTooLong)
+            }
+            _ => Ok(()),
         }
-        let key = NamedKey::new(text);
+    }
+
+    pub(super) fn count_load(&self, entry: &Entry<T>) {
+        self.slicelet().count_at(entry.hold().key.hash, 1.0).expect("1 is a valid cost");
+    }
+
+    /// Makes an entry without counting load. Operators see the text of a key that `is_public`.
+    pub(super) async fn admit(
+        &self,
+        text: &str,
+        is_public: bool,
+        purpose: Purpose,
+    ) -> Result<Entry<T>, Error> {
+        let task = &self.shared.task;
+        self.check_key(text)?;
+        let key = self.values.key(text);
         task.engine.admit_load(&key)?;
         let admitted = match task.engine.try_admit(&key).transpose() {
             Some(admitted) => admitted,
@@ -182,13 +211,21 @@ impl<T: Value> Keyed<T> {
             permit.guard.name(text.as_bytes());
         }
         let hold = task.holds.add(key, permit, Arc::clone(&task.status));
-        Ok(Entry::new(Arc::clone(values), hold, token))
+        let (values, map) = (Arc::clone(&self.values), Arc::downgrade(&self.shared));
+        Ok(Entry::new(EntryInner { values, map, hold, token, purpose }))
     }
 
     /// Returns the part of the map that a test service runs.
     #[cfg(feature = "testing")]
     pub(crate) fn task(&self) -> &Arc<MapTask> {
-        &self.0.task
+        &self.shared.task
+    }
+}
+
+impl<T: Value> Entry<T> {
+    /// Does what [`Keyed::kind`] does, so that any handler can call the keys of any kind.
+    pub fn kind<U: Value>(&self) -> Result<Keyed<U>, Error> {
+        Keyed::of_kind(self.map()?)
     }
 }
 
@@ -211,24 +248,16 @@ fn follow_signals(task: &MapTask) -> io::Result<()> {
     Ok(())
 }
 
-impl<T> Drop for MapInner<T> {
-    fn drop(&mut self) {
-        self.task.steps.forced.cancel();
-        // The engine's thread may keep the slicelet until the program has exited.
-        if let Some(port) = &self.task.slicelet.request_port {
-            port.flush_blocking();
-        }
-    }
-}
-
 impl<T> Clone for Keyed<T> {
     fn clone(&self) -> Self {
-        Self(Arc::clone(&self.0))
+        Self { shared: Arc::clone(&self.shared), values: Arc::clone(&self.values) }
     }
 }
 
 impl<T> fmt::Debug for Keyed<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Keyed").field("slicelet", &self.0.task.slicelet).finish_non_exhaustive()
+        f.debug_struct("Keyed")
+            .field("slicelet", &self.shared.task.slicelet)
+            .finish_non_exhaustive()
     }
 }

@@ -68,10 +68,16 @@
 //! entry's method has returned, such as the views of [`Entry::watch`], and never from within a
 //! closure.
 //!
-//! # Alarms
+//! # A whole service
 //!
-//! A value can name a time at which the task calls your handler, with no request, and also after a
-//! move or a crash: see [`Builder::alarm`].
+//! | need | see |
+//! |---|---|
+//! | work at a later time, also after a move or a crash | [`Builder::alarm`] |
+//! | values that go away by themselves | [`Builder::expire_after`] |
+//! | requests that clients may repeat | [`Entry::once`] |
+//! | several types of value in one task | [`Builder::kind`] |
+//! | work on another key | [`Keyed::call`] |
+//! | all keys of the job | [`Keyed::keys`] |
 //!
 //! # Changing the type
 //!
@@ -91,14 +97,22 @@ mod error;
 mod cbor;
 mod fields;
 mod codec;
+mod request_id;
 mod slot_value;
 mod watchers;
 mod values;
+mod all_values;
 mod hold;
-mod entry;
 pub(crate) mod task;
+mod shared;
+mod entry;
+mod once;
 mod map;
+mod listing;
+mod calls;
 mod alarm;
+mod kind;
+mod kinds;
 mod running;
 mod default_store;
 mod builder;
@@ -110,7 +124,9 @@ pub use crate::keyed::body::KeyedBody;
 pub use crate::keyed::builder::Builder;
 pub use crate::keyed::entry::Entry;
 pub use crate::keyed::error::{DrainError, Error, StartError};
+pub use crate::keyed::kind::Kind;
 pub use crate::keyed::layer::{KeyedLayer, KeyedService};
+pub use crate::keyed::listing::ListedKey;
 pub use crate::keyed::map::Keyed;
 pub use crate::keyed::values::Value;
 

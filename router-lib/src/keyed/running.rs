@@ -45,7 +45,7 @@ impl TaskIdentity {
         }
 
         let map = start()?;
-        let steps = &map.0.task.steps;
+        let steps = &map.shared.task.steps;
         let last_steps = [steps.left.clone(), steps.forced.clone()];
         running.push(RunningMap { identity: self, last_steps });
         Ok(map)

@@ -3,9 +3,10 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use mandoline_core::model::name::KindName;
 use mandoline_plumbing::lock::lock;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -29,7 +30,7 @@ pub trait Value: Default + Serialize + DeserializeOwned + Send + 'static {}
 
 impl<T: Default + Serialize + DeserializeOwned + Send + 'static> Value for T {}
 
-/// The values by their keys.
+/// The values of one kind, by their keys.
 ///
 /// Each value has a lock of its own, so a slow closure delays no other key. Locks are taken in the
 /// order slot, shard, engine, and none of the user's code runs under the last two.
@@ -47,12 +48,20 @@ pub(super) struct Values<T> {
     failed_imports: Warning,
 }
 
-/// How a map treats its values.
+/// How a map treats the values of one kind.
 pub(super) struct ValueSettings<T> {
-    pub(super) max_keys: usize,
+    pub(super) kind: Option<KindName>,
     pub(super) codec: Codec,
-    pub(super) update_check: UpdateCheck,
     pub(super) alarm_of: AlarmOf<T>,
+    pub(super) remember_for: Option<Duration>,
+    pub(super) map: MapSettings,
+}
+
+/// How it treats all values.
+#[derive(Clone)]
+pub(super) struct MapSettings {
+    pub(super) max_keys: usize,
+    pub(super) update_check: UpdateCheck,
     pub(super) clock: WallClock,
 }
 
@@ -71,7 +80,13 @@ pub(super) enum UpdateCheck {
 pub(super) enum Effect {
     Changed,
     Unchanged,
-    Removed,
+}
+
+/// A key's alarm. That of a key without a value is for its request ids.
+#[derive(Clone, Copy, Default)]
+pub(super) struct SavedAlarm {
+    pub(super) time: Option<WallTime>,
+    pub(super) has_value: bool,
 }
 
 /// The program's function for the time of a value's alarm, if it has one.
@@ -82,8 +97,12 @@ type Shard<T> = HashMap<Arc<str>, Slot<T>>;
 /// The place of a value. It is empty if the value was removed while a thread waited for the lock.
 type Slot<T> = Arc<Mutex<Option<SlotValue<T>>>>;
 
-/// A serialised value, and its alarm.
-type Encoded = (Bytes, Option<WallTime>);
+/// A serialised state, and its alarm.
+struct Encoded {
+    bytes: Bytes,
+    alarm: Option<WallTime>,
+    is_alarm_known: bool,
+}
 
 /// The result of an operation, which no caller may see before the ticket is saved.
 pub(super) type Unsaved<R> = (R, Option<Ticket>);
@@ -106,43 +125,61 @@ impl<T: Value> Values<T> {
     }
 
     pub(super) const fn clock(&self) -> &WallClock {
-        &self.settings.clock
+        &self.settings.map.clock
+    }
+
+    pub(super) const fn kind(&self) -> Option<&KindName> {
+        self.settings.kind.as_ref()
+    }
+
+    pub(super) const fn remember_for(&self) -> Option<Duration> {
+        self.settings.remember_for
+    }
+
+    /// Names a key of this kind.
+    pub(super) fn key(&self, text: &str) -> NamedKey {
+        NamedKey { kind: self.settings.kind.clone(), ..NamedKey::new(text) }
     }
 
     pub(super) fn read<R>(
         &self,
         user: &KeyUse,
-        read: impl FnOnce(&T) -> R,
+        read: impl FnOnce(Option<&T>) -> R,
     ) -> Result<Unsaved<R>, Error> {
         let slot = self.slot(user.key());
         let content = slot.as_deref().map(lock);
         let ticket = user.ticket()?;
-        let result = match content.as_deref() {
-            Some(Some(held)) => held.value().map(|value| catch_panic(|| read(value)))?,
-            _ => catch_panic(|| read(&T::default())),
-        };
-        Ok((result.ok_or(Error::Panicked)?, ticket))
+        let held = content.as_deref().and_then(Option::as_ref);
+        let value = held.map_or(Ok(None), SlotValue::value)?;
+        Ok((catch_panic(|| read(value)).ok_or(Error::Panicked)?, ticket))
     }
 
-    pub(super) fn read_alarm(&self, user: &KeyUse) -> Result<Unsaved<Option<WallTime>>, Error> {
+    pub(super) fn read_alarm(&self, user: &KeyUse) -> Result<Unsaved<SavedAlarm>, Error> {
         let slot = self.slot(user.key());
         let content = slot.as_deref().map(lock);
         let ticket = user.ticket()?;
-        let held = content.as_deref().and_then(Option::as_ref);
-        Ok((held.map_or(Ok(None), |held| alarm_of(self.settings.alarm_of, held))?, ticket))
+        let Some(Some(held)) = content.as_deref() else {
+            return Ok((SavedAlarm::default(), ticket));
+        };
+        let time = alarm_of(self.settings.alarm_of, held)?;
+        Ok((SavedAlarm { time, has_value: held.value()?.is_some() }, ticket))
     }
 
-    /// `change` also learns whether the key is new, and so has only just got the default.
+    /// Drops the requests whose time is over, and with the last one the state of a deleted key.
+    pub(super) fn forget_requests(&self, user: &KeyUse) -> Result<Unsaved<()>, Error> {
+        self.update(user, |_| ((), Effect::Changed))
+    }
+
     pub(super) fn update<R>(
         &self,
         user: &KeyUse,
-        change: impl FnOnce(&mut T, bool) -> (R, Effect),
+        change: impl FnOnce(&mut SlotValue<T>) -> (R, Effect),
     ) -> Result<Unsaved<R>, Error> {
         // A round is repeated if another thread has just added or removed the key.
         loop {
             let (slot, is_new) = match self.slot(user.key()) {
                 Some(slot) => (slot, false),
-                None => (new_slot(catch_panic(SlotValue::default).ok_or(Error::Panicked)?), true),
+                None => (new_slot(SlotValue::default()), true),
             };
             let mut content = lock(&slot);
             let Some(held) = content.as_mut() else { continue };
@@ -150,15 +187,13 @@ impl<T: Value> Values<T> {
                 continue;
             }
             let ticket = user.note_change()?;
-            let value = held.value_mut()?;
-            let error = match catch_panic(|| change(value, is_new)) {
+            held.value()?;
+            if !held.requests.is_empty() {
+                held.requests.forget_old(self.clock().now());
+            }
+            let error = match catch_panic(|| change(held)) {
                 None => Error::Panicked,
-                Some((result, Effect::Changed)) => match self.accept(user, held) {
-                    Ok(()) => return Ok((result, ticket)),
-                    Err(error) => error,
-                },
-                Some((result, Effect::Unchanged)) if !is_new => return Ok((result, ticket)),
-                Some((result, Effect::Unchanged | Effect::Removed)) => {
+                Some((result, _)) if held.is_empty() => {
                     self.unlink(user);
                     if !is_new {
                         self.watchers.note_change(&user.key().text);
@@ -166,6 +201,11 @@ impl<T: Value> Values<T> {
                     discard(content.take());
                     return Ok((result, ticket));
                 }
+                Some((result, Effect::Unchanged)) => return Ok((result, ticket)),
+                Some((result, Effect::Changed)) => match self.accept(user, held) {
+                    Ok(()) => return Ok((result, ticket)),
+                    Err(error) => error,
+                },
             };
 
             // The value may be half changed, so it must be neither served, moved nor saved. The
@@ -186,15 +226,24 @@ impl<T: Value> Values<T> {
             return Ok((None, user.ticket()?));
         };
         let ticket = user.note_change()?;
-        self.unlink(user);
-        self.watchers.note_change(&user.key().text);
-        Ok((content.take().map(SlotValue::into_value), ticket))
+        let held = content.as_mut().expect("the slot was found to have content");
+        let value = held.replace(None);
+        held.requests.forget_old(self.clock().now());
+        if held.is_empty() {
+            self.unlink(user);
+            self.watchers.note_change(&user.key().text);
+            *content = None;
+        } else {
+            // A request that is repeated after the deletion must not run again.
+            self.accept(user, held)?;
+        }
+        Ok((value, ticket))
     }
 
     /// Makes a change known. Fails if the value could not move, so that its update is undone.
     fn accept(&self, user: &KeyUse, held: &mut SlotValue<T>) -> Result<(), Error> {
         let alarm = alarm_of(self.settings.alarm_of, held)?;
-        if self.settings.update_check == UpdateCheck::Backup {
+        if self.settings.map.update_check == UpdateCheck::Backup {
             held.back_up(self.settings.codec).map_err(|why| {
                 self.failed_updates.show(user.key(), "is not updated", &why);
                 Error::InvalidValue
@@ -209,10 +258,14 @@ impl<T: Value> Values<T> {
     async fn encode(&self, key: &NamedKey) -> Result<Option<Encoded>, ExportError> {
         let Some(slot) = self.slot(key) else { return Ok(None) };
         let ValueSettings { codec, alarm_of: time_of, .. } = self.settings;
+        let has_alarms = self.has_alarms();
         let encode = move |held: &SlotValue<T>| {
             let bytes = held.encode(codec)?;
             let alarm = alarm_of(time_of, held).map_err(|_| ALARM_PANICKED)?;
-            Ok::<_, String>((bytes.into(), alarm))
+            // Only a version with an alarm of its own, or the one of a deletion, may end the row's.
+            let is_alarm_known = time_of.is_some() || (has_alarms && held.was_deleted);
+            let alarm = alarm.filter(|_| has_alarms);
+            Ok::<_, String>(Encoded { bytes: bytes.into(), alarm, is_alarm_known })
         };
         let unlocked = slot.try_lock().ok().map(|content| content.as_ref().map(encode));
         let encoded = match unlocked {
@@ -236,7 +289,7 @@ impl<T: Value> Values<T> {
         }
         if user.create_state().is_err() {
             drop(shard);
-            let error = Error::Full { max_keys: self.settings.max_keys };
+            let error = Error::Full { max_keys: self.settings.map.max_keys };
             self.full.show(key, "is rejected", &error.to_string());
             return Err(error);
         }
@@ -251,8 +304,12 @@ impl<T: Value> Values<T> {
         user.note_alarm(None);
     }
 
+    const fn has_alarms(&self) -> bool {
+        self.settings.alarm_of.is_some() || self.settings.remember_for.is_some()
+    }
+
     fn warn_of_move(&self, warning: &Warning, key: &NamedKey, effect: &str, cause: &str) {
-        if self.settings.update_check != UpdateCheck::Store {
+        if self.settings.map.update_check != UpdateCheck::Store {
             warning.show(key, effect, cause);
         }
     }
@@ -270,7 +327,7 @@ impl<T: Value> Values<T> {
 #[tonic::async_trait]
 impl<T: Value> Application for Values<T> {
     async fn export(&self, key: &NamedKey) -> Result<Export<Bytes>, ExportError> {
-        Ok(self.encode(key).await?.map_or(Export::Empty, |(bytes, _)| Export::State(bytes)))
+        Ok(self.encode(key).await?.map_or(Export::Empty, |it| Export::State(it.bytes)))
     }
 
     async fn export_if_changed(
@@ -278,15 +335,20 @@ impl<T: Value> Application for Values<T> {
         key: &NamedKey,
         _: Option<StateDigest>,
     ) -> Result<Option<HashedState>, ExportError> {
-        let (bytes, alarm) = self.encode(key).await?.unwrap_or_default();
-        Ok(Some(HashedState::new(bytes, alarm)))
+        let Some(Encoded { bytes, alarm, is_alarm_known }) = self.encode(key).await? else {
+            return Ok(Some(HashedState::new(Bytes::new(), None)));
+        };
+        Ok(Some(HashedState { is_alarm_known, ..HashedState::new(bytes, alarm) }))
+    }
+
+    fn reads_alarm_of(&self, _: &NamedKey) -> bool {
+        self.settings.alarm_of.is_some()
     }
 
     fn imported_alarm(&self, key: &NamedKey) -> Option<WallTime> {
-        let time_of = self.settings.alarm_of?;
-        let slot = self.slot(key)?;
+        let slot = self.slot(key).filter(|_| self.has_alarms())?;
         // If the function panics, the alarm has to fail, so that somebody notices.
-        alarm_of(Some(time_of), lock(&slot).as_ref()?).unwrap_or(Some(WallTime::ZERO))
+        alarm_of(self.settings.alarm_of, lock(&slot).as_ref()?).unwrap_or(Some(WallTime::ZERO))
     }
 
     async fn import(&self, key: &NamedKey, state: Bytes, _: Ownership) -> Result<(), ImportError> {
@@ -296,7 +358,7 @@ impl<T: Value> Application for Values<T> {
             discard(deleted);
             return Ok(());
         }
-        let needs_backup = self.settings.update_check == UpdateCheck::Backup;
+        let needs_backup = self.settings.map.update_check == UpdateCheck::Backup;
         let value = SlotValue::decode(self.settings.codec, &state, needs_backup)
             .inspect_err(|why| {
                 self.warn_of_move(&self.failed_imports, key, "cannot move here", why);
@@ -308,7 +370,7 @@ impl<T: Value> Application for Values<T> {
     }
 
     async fn evict(&self, _: UnloadReason, keys: &[NamedKey]) -> Result<Vec<NamedKey>, String> {
-        for key in keys {
+        for key in keys.iter().filter(|key| key.kind == self.settings.kind) {
             let evicted = self.shard(key).remove(&key.text);
             discard(evicted);
         }
@@ -317,8 +379,8 @@ impl<T: Value> Application for Values<T> {
 }
 
 fn alarm_of<T: Value>(time_of: AlarmOf<T>, held: &SlotValue<T>) -> Result<Option<WallTime>, Error> {
+    let Some(value) = held.value()? else { return Ok(held.requests.all_forgotten_at()) };
     let Some(time_of) = time_of else { return Ok(None) };
-    let value = held.value()?;
     Ok(catch_panic(|| time_of(value)).ok_or(Error::Panicked)?.map(alarm_time))
 }
 

@@ -30,13 +30,13 @@ pub(crate) trait RequestPort: Send + Sync {
 pub(crate) type PortOpener =
     Box<dyn FnOnce(PortGuard, Arc<OwnedSlices>) -> Result<Box<dyn RequestPort>, StartError> + Send>;
 
-/// How a task connects to another one of its job that demands TLS.
+/// How a task connects to another one that demands TLS.
 #[derive(Clone)]
 pub(crate) struct ForwardingTls {
     /// Returns the configuration for the next connection.
     pub(crate) config: Arc<dyn Fn() -> ClientConfig + Send + Sync>,
-    /// The name in the certificates of all tasks. `None`: each has its host.
-    pub(crate) name: Option<String>,
+    /// Returns the name in the certificates of all tasks. `None`: each has its host.
+    pub(crate) name: Arc<dyn Fn() -> Option<String> + Send + Sync>,
     /// The name by which the other task has to confirm the job.
     pub(crate) protocol: Vec<u8>,
 }
@@ -47,8 +47,8 @@ impl ForwardingTls {
         host: &str,
         stream: TcpStream,
     ) -> io::Result<TlsStream<TcpStream>> {
-        let name = self.name.as_deref().unwrap_or_else(|| host.trim_matches(['[', ']']));
-        let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
+        let name = (self.name)().unwrap_or_else(|| host.trim_matches(['[', ']']).to_owned());
+        let name = ServerName::try_from(name).map_err(io::Error::other)?;
         let mut config = (self.config)();
         config.alpn_protocols = vec![self.protocol.clone()];
         let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;

@@ -50,10 +50,15 @@ impl TestService {
         name: &str,
         describe: impl FnOnce(keyed::Builder<T>) -> keyed::Builder<T>,
     ) -> Result<Keyed<T>, Error> {
-        let mut builder = describe(Keyed::builder(self.task_builder(name)?));
-        builder.clock = self.wall_clock.clone();
+        let parts = describe(Keyed::builder(self.task_builder(name)?)).into_parts();
+        let (mut settings, kinds) = parts.map_err(|why| Error::Map(name.to_owned(), why))?;
+        settings.clock = self.wall_clock.clone();
+        #[cfg(feature = "keyed")]
+        if let Some(store) = &self.store {
+            settings.offer_store(store.database.clone());
+        }
         let start = |builder| self.start_task(name, builder, self.runtime.callbacks.clone());
-        let started = builder.assemble(self.peers.clone(), self.clerk()?, start);
+        let started = settings.assemble(&kinds, self.peers.clone(), self.clerk()?, start);
         let map = started.map_err(|why| Error::Task(name.to_owned(), why))?;
 
         let task = Arc::clone(map.task());

@@ -47,6 +47,8 @@
 mod control_plane;
 mod connection;
 mod runtime;
+#[cfg(feature = "keyed")]
+mod store;
 #[cfg(feature = "keyed-without-drivers")]
 mod maps;
 
@@ -100,6 +102,8 @@ pub struct TestService {
     peers: crate::key_engine::PeerGroup,
     #[cfg(feature = "keyed-without-drivers")]
     wall_clock: crate::key_engine::WallClock,
+    #[cfg(feature = "keyed")]
+    store: Option<store::TestStore>,
 }
 
 struct TestTask {
@@ -111,6 +115,7 @@ struct TestTask {
 
 /// The reason why a test service could not do something.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// The name of the job is invalid.
     #[error("job {0:?}")]
@@ -121,6 +126,13 @@ pub enum Error {
     /// The task did not start.
     #[error("task {0} did not start")]
     Task(String, #[source] slicelet::StartError),
+    /// The settings of a task's map are invalid.
+    #[cfg(feature = "keyed-without-drivers")]
+    #[error("the map of task {0} did not start")]
+    Map(String, #[source] crate::keyed::StartError),
+    /// The service's store cannot be made.
+    #[error("the service's store cannot be made: {0}")]
+    Store(String),
     /// The clerk did not start.
     #[error(transparent)]
     Clerk(#[from] clerk::StartError),
@@ -162,6 +174,8 @@ pub struct Builder {
     job: String,
     tasks: usize,
     exclusive: bool,
+    #[cfg(feature = "keyed")]
+    has_store: bool,
     spec: Option<JobSpec>,
 }
 
@@ -176,6 +190,14 @@ impl Builder {
     pub const fn exclusive(mut self) -> Self {
         self.exclusive = true;
         self
+    }
+
+    /// Gives all maps one store, so that their values outlast [`TestService::kill`]. It is a
+    /// temporary SQLite file. This makes the service exclusive too.
+    #[cfg(feature = "keyed")]
+    pub const fn store(mut self) -> Self {
+        self.has_store = true;
+        self.exclusive()
     }
 
     /// Uses this spec, with the service's own name. The default spec has no brake on missing tasks,
@@ -200,6 +222,14 @@ impl Builder {
         let tasks = Mutex::default();
         let clerks = Mutex::default();
         let service = TestService {
+            #[cfg(feature = "keyed")]
+            store: match self.has_store {
+                true => {
+                    let incarnation = control_plane.assignment().generation.incarnation;
+                    Some(store::TestStore::create(&name, incarnation).await.map_err(Error::Store)?)
+                }
+                false => None,
+            },
             #[cfg(feature = "keyed-without-drivers")]
             wall_clock: crate::key_engine::WallClock::following(LeaseClock::manual(Arc::clone(
                 &control_plane.nanos,
@@ -224,7 +254,14 @@ impl Builder {
 impl TestService {
     /// Starts the configuration of a service with the name of its job.
     pub fn builder(job: &str) -> Builder {
-        Builder { job: job.to_owned(), tasks: 0, exclusive: false, spec: None }
+        Builder {
+            job: job.to_owned(),
+            tasks: 0,
+            exclusive: false,
+            #[cfg(feature = "keyed")]
+            has_store: false,
+            spec: None,
+        }
     }
 
     /// Adds a task with a fictitious address, and waits until it serves its slices.

@@ -57,7 +57,8 @@ def check_what_is_spared(service: Service, gate: str) -> None:
     room = WebSocket(service.port, "room")
     room.send("joined")
     assert room.read_through("joined") is not None
-    write(service, "read")
+    for key in ["busy", "ticking", "read"]:
+        write(service, key)
     service.until("a key that is only read has expired", lambda: ids_of(service, "read") == [])
 
     # The key begins anew, and its lifetime counts from the last of its writes.
@@ -70,6 +71,8 @@ def check_what_is_spared(service: Service, gate: str) -> None:
     assert time.monotonic() > renewed + LIFETIME
 
     assert [ids_of(service, key) for key in ["alarm", "room"]] == [["set"], ["joined"]]
+    assert all("id" in ids_of(service, key) for key in ["busy", "ticking"])
+    (service.folder / "rest").touch()
     service.until("the metric", lambda: service.metric(gate, "agent_keys_expired_total") >= 2)
     room.close()
 

@@ -178,6 +178,9 @@ function pack(key, request, response) {
   if (entry?.mark) response.setHeader("mandoline-mark", entry.mark);
   if (option === "alarms" || entry?.state.alarm) response.setHeader("mandoline-alarm", entry?.state.alarm ?? "none");
   if (fault) return response.writeHead(Number(fault)).end();
+  // These two keys have work that no request stands for.
+  if (key === "busy" && !existsSync("rest")) response.setHeader("mandoline-busy", "1");
+  if (key === "ticking" && !existsSync("rest") && entry) append(entry, "tick");
 
   if (!entry?.state.ids.length) return response.writeHead(204).end();
   if (option === "etag") {

@@ -10,6 +10,8 @@ use std::time::Duration;
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::routing::{get, post};
+use http_body_util::{BodyExt as _, Full};
+use mandoline::env::Environment;
 use mandoline::http::key::KeyFrom;
 use mandoline::keyed::{Entry, Error, Keyed};
 use mandoline_tests::command::command_of;
@@ -67,7 +69,8 @@ fn entry_point() {
 async fn serve(control: &str) -> Result<(), Box<dyn std::error::Error>> {
     let control = TcpListener::bind(control).await?;
     // Like a server behind a gate, this one takes writes that cannot be exported.
-    let mut builder = Keyed::<Text>::from_env("rooms")?.memory_only().unchecked_updates();
+    let mut builder =
+        Keyed::<Text>::from_env("rooms")?.memory_only().unchecked_updates().on_call(add);
     if let Ok(seconds) = std::env::var(GRACE_SECONDS) {
         let grace = Duration::from_secs(seconds.parse()?);
         builder = builder.slicelet(|slicelet| slicelet.grace(grace));
@@ -104,12 +107,26 @@ fn control_routes(texts: Keyed<Text>) -> Router {
         shared().hook = serde_json::from_str(&mode).unwrap();
         MODE_CHANGED.notify_all();
     };
+    let caller = texts.clone();
+    let call = async move |key: String| {
+        caller.call::<_, String>(key.trim_matches('"'), &"x".to_owned()).await
+    };
     Router::new()
         .route("/carry", post(set_carry))
         .route("/hook", post(set_hook))
         .route("/finish", post(async |_: String| SLOW_REQUESTS.add_permits(1)))
         .route("/events", post(async |_: String| shared().events.join("\n")))
+        .route("/call", post(call))
+        .route("/client", post(add_by_client))
         .route("/keys", post(async move |_: String| texts.len().to_string()))
+}
+
+/// Adds to a key as a task of another service would.
+async fn add_by_client(key: String) -> bytes::Bytes {
+    let client = Environment::read_for("other").unwrap().client("rooms", KeyFrom::path(0)).unwrap();
+    let request = http::Request::post(format!("/{}/add", key.trim_matches('"')));
+    let response = client.send(request.body(Full::from("y")).unwrap()).await.unwrap();
+    response.collect().await.unwrap().to_bytes()
 }
 
 async fn add(entry: Entry<Text>, more: String) -> Result<String, Error> {

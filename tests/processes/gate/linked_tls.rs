@@ -120,6 +120,18 @@ fn the_proxy_and_other_tasks_follow_each_task_that_turns_tls_on() {
     }
 }
 
+#[test]
+fn tasks_call_each_others_keys_and_other_services() {
+    let cluster = GuardedCluster::with_job(EXCLUSIVE);
+    let [a, b] = ["a", "b"].map(|name| start(&cluster, name, true, &[]));
+    until("both tasks to have slices", || both_have_slices(&cluster).then_some(()));
+    for key in (0..10).map(|key| key.to_string()) {
+        let replies = [a.server.call("/call", &key), b.server.call("/call", &key)];
+        assert_eq!(replies, ["x", "xx"]);
+        assert_eq!(a.server.call("/client", &key), "xxy");
+    }
+}
+
 fn both_have_slices(cluster: &GuardedCluster) -> bool {
     let listed = run(&words(&["task", "list", "-o", "json"], &cluster.options));
     let tasks: Vec<serde_json::Value> = serde_json::from_slice(&listed.stdout).unwrap();

@@ -36,14 +36,14 @@ pub(super) struct ClientAuthority(pub(super) Authority);
 
 /// Connections to other tasks: HTTP/2 for HTTP/2 requests, such as gRPC, and HTTP/1.1 for the rest.
 #[derive(Clone)]
-pub(super) struct TaskClients {
+pub(in crate::http) struct TaskClients {
     http1: Client<TaskConnector, HeldBody<ReplayBody<ForwardBody>>>,
     http1_gateways: Client<TaskConnector, HeldBody<ReplayBody<ForwardBody>>>,
     http2: Arc<Http2Connections<ReplayBody<ForwardBody>>>,
 }
 
 impl TaskClients {
-    pub(super) fn new(tls: Option<ForwardingTls>) -> Self {
+    pub(in crate::http) fn new(tls: Option<ForwardingTls>) -> Self {
         let connector = TaskConnector::new(connector(CONNECT_TIMEOUT), tls.clone());
         let mut builder = Client::builder(TokioExecutor::new());
         builder

@@ -11,10 +11,12 @@ use mandoline_plumbing::lock::lock;
 use mandoline_proto::carry::CarryOffer;
 use mandoline_proto::pb;
 use mandoline_proto::pb::carry_server::{Carry, CarryServer};
+use mandoline_proto::pb::key_calls_server::{KeyCalls, KeyCallsServer};
 use mandoline_proto::pb::transfers_server::{Transfers, TransfersServer};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::key_engine::carry::calls::{Calls, STRANGER};
 use crate::key_engine::carry::receive::{BatchSource, NO_SUCH_MOVE, Receiver};
 use crate::transfer::serve::Exports;
 
@@ -26,12 +28,14 @@ pub struct PeerGroup(Arc<Mutex<Vec<Weak<Member>>>>);
 pub(super) struct Member {
     pub(super) receiver: Arc<Receiver>,
     pub(super) exports: Exports,
+    pub(super) calls: Calls,
 }
 
 impl PeerGroup {
     /// Returns the gRPC services for other tasks.
     pub fn routes(&self) -> Routes {
         let routes = Routes::new(CarryServer::new(self.clone()));
+        let routes = routes.add_service(KeyCallsServer::new(self.clone()));
         routes.add_service(TransfersServer::new(self.clone())).prepare()
     }
 
@@ -47,6 +51,10 @@ impl PeerGroup {
     /// Returns the receiver of a task, if the task is in this process.
     pub(super) fn receiver_of(&self, task: &Task) -> Option<Arc<Receiver>> {
         self.find_receiver(|receiver| receiver.is_of(task))
+    }
+
+    pub(super) fn find_member(&self, is_meant: impl Fn(&Member) -> bool) -> Option<Arc<Member>> {
+        self.members().into_iter().find(|member| is_meant(member))
     }
 
     fn find_receiver(&self, is_meant: impl Fn(&Receiver) -> bool) -> Option<Arc<Receiver>> {
@@ -72,6 +80,19 @@ impl Carry for PeerGroup {
         let receiver = receiver.ok_or_else(|| Status::failed_precondition(NO_SUCH_MOVE))?;
         let receipt = receiver.receive(offer, BatchSource::Pull).await;
         Ok(Response::new((&receipt.map_err(Status::failed_precondition)?).into()))
+    }
+}
+
+#[tonic::async_trait]
+impl KeyCalls for PeerGroup {
+    async fn call(
+        &self,
+        request: Request<pb::SignedKeyCall>,
+    ) -> Result<Response<pb::KeyReply>, Status> {
+        let signed = request.into_inner();
+        let member = self.find_member(|member| member.calls.peers.pull_key.0 == *signed.callee);
+        let member = member.ok_or_else(|| Status::unauthenticated(STRANGER))?;
+        Ok(Response::new(pb::KeyReply { message: member.calls.receive(signed).await? }))
     }
 }
 

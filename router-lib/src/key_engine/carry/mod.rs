@@ -12,6 +12,7 @@
 mod limits;
 mod priority;
 mod peers;
+mod calls;
 mod pull;
 mod receive;
 mod group;
@@ -25,15 +26,19 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use mandoline_core::model::abilities::{PeerTransport, TaskState};
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::name::JobName;
+use mandoline_core::model::task::Task;
 use mandoline_core::owner::key_capacity::MoveSpeed;
 use mandoline_core::owner::store::Store;
 use mandoline_distributor::connect::Connector;
+use mandoline_proto::pb::KeyCall;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
+use crate::key_engine::carry::calls::{Calls, classify};
 use crate::key_engine::carry::group::Member;
 use crate::key_engine::carry::outbox::Outbox;
 use crate::key_engine::carry::peers::Peers;
@@ -47,6 +52,7 @@ use crate::key_engine::loaded_keys::LoadedKeys;
 use crate::key_engine::saver::Saver;
 use crate::slicelet::Builder;
 
+pub use crate::key_engine::carry::calls::{AnswerCall, CALL_MAX_BYTES, CallError};
 pub use crate::key_engine::carry::group::PeerGroup;
 
 /// The time between two searches for keys whose move was cancelled. No request waits for that.
@@ -75,6 +81,7 @@ pub struct Carrier {
     peers: Arc<Peers>,
     sender: Arc<Sender>,
     member: Arc<Member>,
+    group: PeerGroup,
     /// What the task tells others about its state.
     state: TaskState,
 }
@@ -94,10 +101,11 @@ impl Carrier {
         let peers = Arc::new(Peers::new(job, Arc::clone(&keys.status), connector));
         let outbox = Outbox::new(Arc::clone(&peers), group.clone());
         let receiver = Arc::new(Receiver::new(Arc::clone(keys), saver, Arc::clone(&peers)));
-        let member = group.join(Member { receiver, exports: outbox.exports.clone() });
+        let calls = Calls::new(Arc::clone(&peers));
+        let member = group.join(Member { receiver, exports: outbox.exports.clone(), calls });
         let speed = MoveSpeed::assuming(time_per_key);
         let sender = Arc::new(Sender::new(Arc::clone(keys), Arc::clone(&peers), outbox, speed));
-        Self { keys: Arc::clone(keys), peers, sender, member, state }
+        Self { keys: Arc::clone(keys), peers, sender, member, group, state }
     }
 
     /// Lets a slicelet's moves carry state.
@@ -150,6 +158,19 @@ impl Carrier {
     pub(super) fn lose_staged(&self) {
         self.member.receiver.sweep();
         self.keys.change(|table, now| table.lose_staged(now));
+    }
+
+    /// Lets the application answer the calls of the job's tasks. Only its first handler counts.
+    pub fn answer_calls(&self, handler: AnswerCall) {
+        drop(self.member.calls.handler.set(handler));
+    }
+
+    /// Sends a call to a task of the job, which may be this one, and returns the reply.
+    pub async fn call(&self, task: &Task, call: KeyCall) -> Result<Bytes, CallError> {
+        match self.group.find_member(|member| member.calls.peers.is_me(task)) {
+            Some(member) => member.calls.answer(call).await.map_err(classify),
+            None => self.member.calls.send(task, call).await,
+        }
     }
 
     /// Returns the latest reason why a key's state could not leave.

@@ -7,3 +7,5 @@ mod alarms;
 mod moves;
 mod layers;
 mod versions;
+mod requests;
+mod kinds;
