@@ -14,6 +14,7 @@ use mandoline_core::model::name::JobName;
 use mandoline_core::model::spec::JobSpec;
 use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::UserError;
+use mandoline_core::owner::remembered::REMEMBER_MIN;
 use mandoline_upstream::health_check::HealthCheck;
 use mandoline_upstream::session_cookie::SessionCookie;
 use serde::de::{Deserializer, Error as _};
@@ -235,6 +236,9 @@ impl ServiceFile {
         let key = self.find_key()?;
         let Self { carry, pause_sockets, store, finish_within, idle_after, max_keys, .. } = self;
         let lifetime = read_lifetime("expire_after", self.expire_after)?;
+        if self.idempotency_keys {
+            check_ids_outlive_repeats(self.expire_after)?;
+        }
         let gate = GateSettings {
             health: self.health.map(|Text(check)| check),
             host_header: self.host_header.map(|Text(host)| host),
@@ -305,6 +309,14 @@ fn job_spec<'de, D: Deserializer<'de>>(from: D) -> Result<JobSpec, D::Error> {
     ServiceJob::deserialize(from)?.into_spec().map_err(|error| D::Error::custom(error.line()))
 }
 
+/// Checks the lifetime of a service whose proxy repeats the requests that have an id.
+pub fn check_ids_outlive_repeats(expire_after: Option<HumanDuration>) -> Result<(), UserError> {
+    let Some(lifetime) = expire_after.filter(|it| it.0 < REMEMBER_MIN) else { return Ok(()) };
+    Err(UserError::new(format!("state expires after {lifetime}, and the proxy repeats requests"))
+        .because("a state takes its request ids along, so a repeated request could count twice")
+        .try_this(format!("let state last for at least {}", HumanDuration(REMEMBER_MIN))))
+}
+
 #[cfg(test)]
 mod tests {
     use mandoline_core::model::spec::Consistency;
@@ -338,6 +350,10 @@ mod tests {
             ("job: a, key: host, hook: h", "give a plain path"),
             ("job: a, key: host, carry: true", "needs a hook"),
             ("job: a, key: host, hook: /h, expire_after: 0s", "1 second to 100 years"),
+            (
+                "job: a, key: host, hook: /h, expire_after: 2s, idempotency_keys: true",
+                "at least 5m",
+            ),
             ("job: a, key: host, expire_after: 30d", "expire_after needs a hook"),
             ("job: a, key: host, linked: true, expire_after: 30d", "expire_after"),
             ("job: a, key: host, pause_sockets: true", "needs carry"),

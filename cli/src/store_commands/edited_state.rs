@@ -5,7 +5,7 @@ use mandoline_config_values::text::printable;
 use mandoline_core::model::user_error::UserError;
 use mandoline_plumbing::text::decode;
 
-use crate::store_commands::shown_state::{as_cbor, as_text, split};
+use crate::store_commands::shown_state::{as_cbor, as_text, read_cbor, split};
 
 /// The first bytes of an array and of a map whose length takes eight bytes. By those, a `Keyed<T>`
 /// tells the values whose fields it must not drop from those of Mandoline 0.1.1.
@@ -32,6 +32,12 @@ pub(super) fn in_form_of(old: &[u8], input: &[u8]) -> Result<Vec<u8>, UserError>
         return as_value(old, input);
     }
 
+    if read_cbor(value).is_some() {
+        return Err(UserError::new("the key's state may be a text, or a value of a Keyed<T>")
+            .try_this(
+                "add --cbor for the JSON of a Keyed<T>, or --raw to save the bytes unchanged",
+            ));
+    }
     let old = str::from_utf8(value).ok().filter(|text| printable(text) == *text);
     let old = old.ok_or_else(|| lossy("`store show` escapes some bytes of the key's state"))?;
     // `show` ends a state with one newline, whatever it had.
@@ -145,7 +151,7 @@ mod tests {
             "a" => floats,
         });
         let mixed = encode(&mixed.unwrap());
-        for state in [SUM, &mixed, b"\x03", b"1", b"{\"count\":4}", b"requests 1\n[]\n{} \n\n"] {
+        for state in [SUM, &mixed, b"\x03", b"12", b"{\"count\":4}", b"requests 1\n[]\n{} \n\n"] {
             assert_eq!(put_back(state).unwrap(), state);
         }
     }
@@ -180,6 +186,7 @@ mod tests {
             (SUM, &b"{\"sum\": 5"[..], "not valid JSON"),
             (SUM, b"[18446744073709551616]", "64 bits"),
             (b"text", b" \n", "blank"),
+            (b"ehello", b"\"world\"", "--cbor"),
             (b"", b"1", "--cbor"),
         ] {
             let error = in_form_of(old, input).unwrap_err().to_string();

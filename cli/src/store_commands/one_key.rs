@@ -167,12 +167,13 @@ impl<'a> BoundJob<'a> {
     /// Has a key's state replaced, and waits for that. An empty state is a deletion.
     async fn change(&self, key: &NamedKey, state: &[u8]) -> Result<(), UserError> {
         let Self { name: job, client, status, database } = self;
-        let key = &*key.row_key();
+        let (kind, key) = (key.kind.as_ref(), &*key.row_key());
         database.request_change(job, key, state).await.map_err(UserError::new)?;
         if status.tasks.is_empty() && !status.stale {
             // This stamp is above those of all former owners, and below those of all later ones.
             let stamp = Stamp { token: generation_of(status)?, count: u64::MAX };
-            let alarm = if state.is_empty() { None } else { self.alarm_without_owner().await? };
+            let alarm =
+                if state.is_empty() { None } else { self.alarm_without_owner(kind).await? };
             database.carry_out(job, key, stamp, alarm).await.map_err(UserError::new)?;
         }
 
@@ -198,10 +199,15 @@ impl<'a> BoundJob<'a> {
 
     /// Only a task can read the alarm of a state, so the row has to be due when the next one
     /// starts. But an application without alarms would never clear that time, and only other rows
-    /// can show that this one has alarms.
-    async fn alarm_without_owner(&self) -> Result<Option<WallTime>, UserError> {
+    /// of the same kind can show that this one has alarms.
+    async fn alarm_without_owner(
+        &self,
+        kind: Option<&KindName>,
+    ) -> Result<Option<WallTime>, UserError> {
         let alarms = self.database.alarms_after(self.name, &ListedAlarm::default()).await;
-        if !alarms.map_err(UserError::new)?.is_empty() {
+        let alarms = alarms.map_err(UserError::new)?;
+        let mut keys = alarms.iter().filter_map(|it| NamedKey::from_row_key(&it.key));
+        if keys.any(|key| key.kind.as_ref() == kind) {
             return Ok(Some(WallClock::default().now()));
         }
         eprintln!(

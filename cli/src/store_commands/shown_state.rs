@@ -16,9 +16,11 @@ pub(super) fn as_cbor(state: &[u8]) -> Option<Value> {
     let is_plain = |text: &str| {
         !text.trim().is_empty() && text.chars().all(|it| !it.is_control() || it.is_whitespace())
     };
-    if str::from_utf8(state).is_ok_and(is_plain) {
-        return None;
-    }
+    if str::from_utf8(state).is_ok_and(is_plain) { None } else { read_cbor(state) }
+}
+
+/// Does the same for a state that may also be a text, as a lone string or negative number is.
+pub(super) fn read_cbor(state: &[u8]) -> Option<Value> {
     // Other bytes may declare any length, for which the second reading would reserve memory.
     let mut rest = state;
     ciborium::from_reader::<IgnoredAny, _>(&mut rest).ok().filter(|_| rest.is_empty())?;

@@ -123,7 +123,8 @@ export class Keys {
     this.#hook.answer(request).then(
       ([status, body, headers]) => response.writeHead(status, headers).end(body),
       (error) => {
-        console.error(`${request.method} ${request.url} failed:`, error);
+        // The query has the key, which may be a secret.
+        console.error(`${request.method} ${request.url?.split("?")[0]} failed:`, error);
         response.writeHead(500).end();
       },
     );

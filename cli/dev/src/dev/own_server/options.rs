@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, ValueEnum as _};
 use mandoline_agent::check_gate_words;
-use mandoline_agent::service::{Service, refuse_gate_options};
+use mandoline_agent::service::{Service, check_ids_outlive_repeats, refuse_gate_options};
 use mandoline_agent::state_policy::{ServerKind, StateSetting, StoreUse};
 use mandoline_config_values::units::HumanDuration;
 use mandoline_core::model::spec::{Consistency, JobSpec};
@@ -101,6 +101,9 @@ impl OwnServerArgs {
         let new_key = self.new_key || service.is_some_and(|it| it.new_key);
         let idempotency_keys =
             self.idempotency_keys || service.is_some_and(|it| it.idempotency_keys);
+        if idempotency_keys {
+            check_ids_outlive_repeats(self.expire_after)?;
+        }
         Ok(Some(DevRoute { key, new_key, idempotency_keys, session_cookie }))
     }
 
