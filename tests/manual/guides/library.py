@@ -1,5 +1,6 @@
 """What a reader does in the guides to the library and the store, and what the text promises."""
 
+import os
 import re
 import textwrap
 import tomllib
@@ -62,7 +63,23 @@ def store_behind_a_gate(reader: Reader) -> None:
     reader.run("kill -INT $!; wait $!")
 
 
+def auction(reader: Reader) -> None:
+    # The step has built the example.
+    reader.take("cargo build --example auction")
+    reader.run(f"ln -s '{os.environ.get('CARGO_TARGET_DIR', ROOT / 'target')}' target")
+    start_dev(reader, reader.take("mandoline dev").text)
+    expect(reader.follow("deposits"), '^"Accepted"$', '^"Accepted"$')
+
+    reader.run("kill -KILL $(grep -oP 'runs as process \\K\\d+' ../dev)")
+    reader.wait_until("""curl -fs $url/wallets/ann | grep -q '"balance":70'""")
+    expect(reader.follow("wallets/ann"), '"holds":{}', r'"amount":30},"closed_at":\d+,"bids":1}')
+    expect(reader.run("send $url/lists/open"), r"^\[]$")
+    reader.wait_until("[ $(mandoline task list | grep -c ' serving ') = 3 ]")
+    reader.run("kill -INT $!; wait $!")
+
+
 TESTS = [
+    Test(auction, "auction", ["docs/auction.md"]),
     Test(library, "manual", [LIBRARY]),
     Test(store_behind_a_gate, "rooms", [STORE]),
 ]
