@@ -34,8 +34,9 @@ use crate::retry::{Attempts, AttemptsError};
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What a program has given to `on_call`.
-pub(super) struct CallHandler<T>(Box<dyn Fn(Entry<T>, &[u8]) -> Answering + Send + Sync>);
+pub(super) struct CallHandler<T>(Box<Answer<T>>);
 
+type Answer<T> = dyn Fn(Entry<T>, &[u8]) -> Answering + Send + Sync;
 type Answering = BoxFuture<'static, Result<Bytes, Error>>;
 
 impl<T: Value> Keyed<T> {

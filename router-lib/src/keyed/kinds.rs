@@ -18,11 +18,13 @@ use crate::keyed::values::MapSettings;
 
 /// The checked kinds, by their names.
 #[derive(Clone)]
-pub(crate) struct Kinds(Arc<[(Option<KindName>, Arc<dyn AnyKind>)]>);
+pub(crate) struct Kinds(Arc<[NamedKind]>);
+
+type NamedKind = (Option<KindName>, Arc<dyn AnyKind>);
 
 impl Kinds {
     pub(super) fn new(kinds: Vec<Arc<dyn AnyKind>>) -> Result<Self, StartError> {
-        let mut checked: Vec<(_, Arc<dyn AnyKind>)> = Vec::new();
+        let mut checked: Vec<NamedKind> = Vec::new();
         for kind in kinds {
             kind.settings().check().map_err(StartError::Kind)?;
             let name = kind.settings().name();
