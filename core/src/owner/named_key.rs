@@ -37,7 +37,7 @@ impl NamedKey {
         Some(Self { kind: Some(kind), ..Self::new(str::from_utf8(&text[1..]).ok()?) })
     }
 
-    /// Returns the key of the row in a store: the text, after 0xFF, the kind and 0xFF if it has one.
+    /// Returns the key of its row. A named kind puts 0xFF, its name and 0xFF before the text.
     pub fn row_key(&self) -> Cow<'_, [u8]> {
         let text = self.text.as_bytes();
         self.kind.as_ref().map_or(Cow::Borrowed(text), |kind| {

@@ -1,4 +1,4 @@
-//! Auctions that close by themselves, and wallets that pay for them. `docs/auction.md` is the guide.
+//! Auctions that close by themselves, and wallets that pay for them. See `docs/auction.md`.
 
 mod model;
 mod service;

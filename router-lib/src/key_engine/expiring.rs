@@ -80,7 +80,7 @@ impl Expirer<'_> {
     }
 
     /// A timer may have changed a loaded key since its last export, or may still be at work on it.
-    /// Returns `None` if the key has to stay. After a change, the table knows that the row is newer.
+    /// Returns `None` if the key has to stay. After a change, the table refuses the old row.
     async fn save_hidden_changes(&self, saver: &Saver, key: &NamedKey) -> Option<()> {
         if self.keys.with(|table, _| table.needs_claim(key)) {
             return Some(());

@@ -48,7 +48,7 @@ impl<T: Value> Keyed<T> {
     ///
     /// # Errors
     ///
-    /// After [`Error::CallFailed`] or [`Error::NotSaved`], the call may or may not have had an effect.
+    /// After [`Error::CallFailed`] or [`Error::NotSaved`], the call may have had an effect.
     pub async fn call<M, R>(&self, key: &str, message: &M) -> Result<R, Error>
     where
         M: Serialize + DeserializeOwned + Sync,

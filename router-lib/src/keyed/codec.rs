@@ -123,7 +123,7 @@ impl Codec {
     }
 }
 
-/// Serialises a call's message, or a result. Its reader may ignore the fields that it does not know.
+/// Serialises a call's message, or a result. Its reader may ignore unknown fields.
 pub(super) fn write_message<M: Serialize + DeserializeOwned>(
     message: &M,
 ) -> Result<Box<[u8]>, String> {

@@ -62,8 +62,8 @@ impl Kinds {
         AllValues(values.collect())
     }
 
-    /// Rings alarms and answers calls until the engine's thread ends. The handlers run on `runtime`,
-    /// because they may be as busy as the rest of the program.
+    /// Rings alarms and answers calls until the engine's thread ends. The handlers run on
+    /// `runtime`, because they may be as busy as the rest of the program.
     pub(super) fn start_handlers(&self, map: &Arc<SharedMap>, runtime: &Handle) {
         self.ring_alarms(map, runtime.clone());
         self.answer_calls(map, runtime.clone());

@@ -16,8 +16,8 @@ pub(super) struct SlotValue<T> {
     value: Option<T>,
     unknown: UnknownFields,
     pub(super) requests: RememberedRequests,
-    /// Whether the key has had no value at some time since its load. Its row may then have the alarm
-    /// for its requests.
+    /// Whether the key has had no value at some time since its load. Its row may then have the
+    /// alarm for its requests.
     pub(super) was_deleted: bool,
     backup: Backup,
 }

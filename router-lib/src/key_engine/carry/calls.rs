@@ -1,6 +1,6 @@
 //! Carries calls from one task to a key of another.
 //!
-//! Whoever may follow the job can reach a task's port. So a caller signs each call with the key that
+//! Proxies and clients can reach a task's port too. So a caller signs each call with the key that
 //! the assignment has for it, and the callee accepts only the keys of the job's present tasks.
 
 use std::sync::{Arc, OnceLock};
