@@ -97,7 +97,7 @@ fn reread_floats<'a>(
     match value {
         Value::Array(items) => items.iter_mut().try_for_each(|it| reread_floats(it, numbers))?,
         Value::Map(pairs) => {
-            pairs.iter_mut().try_for_each(|it| reread_floats(&mut it.1, numbers))?
+            pairs.iter_mut().try_for_each(|it| reread_floats(&mut it.1, numbers))?;
         }
         Value::Integer(_) => _ = numbers.next(),
         Value::Float(float) => {
