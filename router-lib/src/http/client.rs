@@ -1,6 +1,7 @@
 //! An HTTP client for the tasks of another service.
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http::header::{HOST, HeaderValue};
 use http::{Request, Response};
 use http_body::Body;
@@ -25,7 +26,10 @@ impl Client {
 
     /// Sends a request, whose URI needs only a path. [The module `route`](super::route) says when
     /// it is repeated.
-    pub async fn send<B>(&self, request: Request<B>) -> Result<Response<Incoming>, RouteError>
+    pub fn send<B>(
+        &self,
+        request: Request<B>,
+    ) -> BoxFuture<'static, Result<Response<Incoming>, RouteError>>
     where
         B: Body<Data = Bytes> + Send + 'static,
         B::Error: Into<BoxError>,
@@ -34,6 +38,6 @@ impl Client {
         let job = self.0.routing().clerk().job().as_str();
         let host = HeaderValue::from_str(job).expect("a job's name fits into a host name");
         request.headers_mut().entry(HOST).or_insert(host);
-        self.0.clone().oneshot(request).await
+        Box::pin(self.0.clone().oneshot(request))
     }
 }
