@@ -1,4 +1,5 @@
 //! The routes, the alarm of an auction, and the calls from auctions to wallets.
+#![expect(clippy::result_large_err, reason = "the error of axum's handlers is a whole response")]
 
 use std::time::{Duration, UNIX_EPOCH};
 

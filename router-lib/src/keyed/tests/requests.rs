@@ -1,4 +1,5 @@
 //! Requests that take effect once.
+#![expect(clippy::result_large_err, reason = "the error of axum's handlers is a whole response")]
 
 use std::collections::HashMap;
 use std::time::Duration;
