@@ -151,7 +151,7 @@ mod tests {
             "a" => floats,
         });
         let mixed = encode(&mixed.unwrap());
-        for state in [SUM, &mixed, b"\x03", b"12", b"{\"count\":4}", b"requests 1\n[]\n{} \n\n"] {
+        for state in [SUM, &mixed, b"\x03", b"12", b"{\"count\":4}", b"requests 1\n[]\n{ } \n\n"] {
             assert_eq!(put_back(state).unwrap(), state);
         }
     }

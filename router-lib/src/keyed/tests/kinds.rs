@@ -8,7 +8,7 @@ use futures_util::TryStreamExt as _;
 use mandoline_core::model::slice::Slice;
 use mandoline_core::model::user_error::chain;
 
-use super::kit::{SECOND, get, pair_with, service, set};
+use super::kit::{SECOND, get, pair_with, service, set, until};
 use crate::keyed::{Builder, Entry, Error, Keyed, Kind, Value};
 use crate::testing::TestService;
 
@@ -47,9 +47,10 @@ async fn kinds_have_separate_values_which_stay_until_a_task_knows_their_kind() {
     assert!(old.task().last_move_problem().unwrap().contains("no kind of key name"));
 
     let last = service.add_keyed_with("last", with_names).await.unwrap();
-    service.drain("new").await.unwrap();
-    super::kit::until(&service, || old.task().has_ended()).await;
+    plain.task().begin_drain();
+    until(&service, || old.task().has_ended()).await;
     assert_eq!(old.drain().await, Ok(()));
+    until(&service, || plain.task().has_ended()).await;
     assert_eq!(get(&last, "ann").await, Ok(7));
     assert_eq!(get(&last.kind().unwrap(), "ann").await, Ok("Ann".to_owned()));
 }
