@@ -266,6 +266,8 @@ fn message_for(call: &str, pause: u64, plan: &str) -> Vec<u8> {
         "Admin/ListDocuments" => pb::ListDocumentsRequest { name: String::new() }.encode_to_vec(),
         // It names no job, and the gate that takes it gets the bytes only from the keys' owner.
         "Carry/Offer" => vec![],
+        // It names no job either, and needs the signature of a task of the callee's job.
+        "KeyCalls/Call" => vec![],
         // Any message of a peer will do: the port refuses it before it is read.
         peer if peer.starts_with("Peer/") => vec![],
         unknown => panic!("{unknown} is new: say here what it asks about another team's job"),
@@ -446,8 +448,8 @@ fn teams_are_apart() {
                 Some("Peer") => Some(1),
                 Some("Limits") => Some(7),
                 Some("Transfers") => Some(8),
-                // Only gates have it.
-                Some("Carry") => None,
+                // Only gates and tasks with a `Keyed<T>` have these.
+                Some("Carry" | "KeyCalls") => None,
                 _ => Some(0),
             };
             let is_refused = status == PERMISSION_DENIED
