@@ -1,5 +1,5 @@
 // Asks for each item of items.json once a second. The proxy finds the item's worker.
-// It keeps no state, so run two of them if one may fail.
+// Run only one, because workers rely on the order of its requests. It keeps no state, so it can restart anywhere.
 
 import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";

@@ -20,13 +20,23 @@ async function step(name) {
 }
 
 class Item {
-  askedAt = performance.now();
+  #askedAt = Number.NEGATIVE_INFINITY;
+  #ownedAt = Number.NEGATIVE_INFINITY;
   #isStopped = false;
   #done;
 
   /** @param {string} name */
   constructor(name) {
     this.#done = this.#work(name);
+  }
+
+  /**
+   * A gate may freeze between its check of a request and the delivery, so a request does not prove
+   * that the item is still here. But that check came after the arrival of the request before it.
+   */
+  noteRequest() {
+    this.#ownedAt = this.#askedAt;
+    this.#askedAt = performance.now();
   }
 
   /** Returns when the last step has ended. */
@@ -38,7 +48,7 @@ class Item {
   /** @param {string} name */
   async #work(name) {
     while (!this.#isStopped) {
-      if (performance.now() - this.askedAt < PAUSE_AFTER_MS) await step(name).catch(console.error);
+      if (performance.now() - this.#ownedAt < PAUSE_AFTER_MS) await step(name).catch(console.error);
       await sleep(STEP_EVERY_MS);
     }
   }
@@ -65,7 +75,7 @@ async function answer(request, response) {
     const name = decodeURIComponent(String(request.headers["mandoline-gate-key"] ?? ""));
     if (!name) throw new Error("the gate has sent no key");
     const item = items.get(name) ?? new Item(name);
-    item.askedAt = performance.now();
+    item.noteRequest();
     items.set(name, item);
     // The balancer takes this for the load of the request. A worker may also measure it.
     response.setHeader("mandoline-cost", Number(searchParams.get("cost")) || 1);

@@ -195,6 +195,10 @@ def work_list(reader: Reader) -> None:
     until_share_of_first_is(0.45, 0.55)
     reader.run("gate=$(pgrep -of -- '--name worker-1'); kill -STOP $gate")
     until_share_of_first_is(0, 0)
+    # A gate that froze just after its check of a request delivers it now.
+    reader.run("settings=$(grep -lxz WORKER=worker-1 $(pgrep -x node | sed 's|.*|/proc/&/environ|'))")
+    reader.run("port=$(grep -z ^PORT= $settings | tr -dc 0-9)")
+    reader.run("curl -fsS -X PUT -H 'mandoline-gate-key: orders' 127.0.0.1:$port/orders; sleep 1")
     reader.run("kill -CONT $gate")
     until_share_of_first_is(0.1, 1)
     expect(reader.follow("task drain"), "is drained")
