@@ -135,6 +135,7 @@ impl AgentContext {
             is_gate: self.gate.is_some(),
             has_private_key_texts: self.gate.is_some(),
             reload: self.gate.as_ref().map_or(0, Gate::reload),
+            request_tls: self.gate.as_ref().and_then(Gate::request_tls),
             on_move: match self.info.on_move {
                 SocketsOnMove::Close => OnMove::CloseSockets,
                 SocketsOnMove::CloseAll => OnMove::CloseAll,

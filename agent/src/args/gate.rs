@@ -49,8 +49,8 @@ pub(super) struct GateArgs {
     /// Accept TLS at the gate, with the certificate of --tls-cert and --tls-key [default: no TLS]
     #[arg(long, env = "MANDOLINE_GATE_TLS", value_enum, value_name = "MODE")]
     gate_tls: Option<TlsMode>,
-    /// The host name that the certificates of all gates of the job contain. With --carry, a gate
-    /// checks for this name when it calls another gate [default: the other gate's address]
+    /// The host name that the certificates of all gates of the job contain. Other gates check for
+    /// this name, and so do callers without TLS settings for the job [default: the gate's address]
     #[arg(long, env = "MANDOLINE_GATE_TLS_NAME", requires = "gate_tls", value_name = "NAME")]
     gate_tls_name: Option<String>,
     /// Where a request has its key, such as path:0, header:x-room or query:room

@@ -51,6 +51,7 @@ use mandoline::key_engine::{
 use mandoline::slicelet::{Builder, Health, SessionProblem, StartError, State};
 use mandoline::{Slice, Slicelet};
 use mandoline_cli_support::assigner_client::AssignerClient;
+use mandoline_core::model::request_tls::RequestTls;
 use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::UserError;
 use mandoline_core::owner::finishing::OwnerHealth;
@@ -64,7 +65,7 @@ use tracing::warn;
 use crate::child::tree::ProcessTree;
 use crate::gate::admission::AdmissionRules;
 use crate::gate::backends::Backend;
-use crate::gate::config::{GateLimits, check_can_expire};
+use crate::gate::config::{GateConfig, GateLimits, check_can_expire};
 use crate::gate::contract::{Unfit, check_handlers, check_marker, has_handlers};
 use crate::gate::exposure::{check_address, check_is_private};
 use crate::gate::forward::ServerClient;
@@ -351,6 +352,12 @@ impl Gate {
 
     pub(crate) fn policy(&self) -> &StatePolicy {
         self.setup.policy()
+    }
+
+    /// Returns what the port demands, so that callers need no setting for it.
+    pub(crate) fn request_tls(&self) -> Option<RequestTls> {
+        let GateConfig { tls, tls_name, .. } = &self.setup.config;
+        (*tls == Some(TlsMode::Mutual)).then(|| RequestTls::Mutual { name: tls_name.clone() })
     }
 
     pub(crate) fn live_sessions(&self) -> usize {

@@ -61,7 +61,7 @@ impl GateSetup {
             check_callers_authenticate(config.listen, config.tls)?;
         }
         let name = config.tls_name.as_deref();
-        let tls = config.tls.map(|mode| GateTls::new(mode, name, &access)).transpose()?;
+        let tls = config.tls.map(|mode| GateTls::new(mode, &job, name, &access)).transpose()?;
         let backends = Arc::new(Backends::new(address.clone()));
         let group = PeerGroup::default();
         let may_carry = config.state.carries() || matches!(config.state, StatePolicy::ByHook(_));

@@ -9,6 +9,8 @@ use clap::ValueEnum;
 use mandoline_access::certificate::CertificateName;
 use mandoline_control_port::access_config::{AccessConfig, client_tls};
 use mandoline_control_port::certificate_check::fault_of_host;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::request_tls::alpn_name;
 use mandoline_core::model::user_error::UserError;
 use mandoline_distributor::certificates::ServerTls;
 use mandoline_distributor::client_certificate::ClientNames;
@@ -35,6 +37,7 @@ pub(super) struct GateTls {
 impl GateTls {
     pub(super) fn new(
         mode: TlsMode,
+        job: &JobName,
         name: Option<&str>,
         access: &AccessConfig,
     ) -> Result<Self, UserError> {
@@ -42,7 +45,8 @@ impl GateTls {
             UserError::new("--gate-tls needs a certificate")
                 .try_this("give --tls-cert, --tls-key and --tls-ca")
         })?;
-        let server = ServerTls::new(files, mode == TlsMode::Mutual)
+        let protocols = vec![alpn_name(job), b"h2".to_vec(), b"http/1.1".to_vec()];
+        let server = ServerTls::with_protocols(files, mode == TlsMode::Mutual, protocols)
             .map_err(|error| UserError::new("the gate cannot speak TLS").caused_by(&error))?;
         if let Some(fault) = name.and_then(|name| fault_of_host(files, name)) {
             return Err(UserError::new("the gate cannot use --gate-tls-name").because(fault));

@@ -17,7 +17,8 @@ pub struct Abilities {
     pub state: TaskState,
     /// What proxies do with its connections when their keys move.
     pub on_move: OnMove,
-    /// What its port for requests demands. `None`: the task cannot speak TLS to other tasks.
+    /// What its port for requests demands. `None`: it announces nothing, and if it is a linked
+    /// task, it cannot speak TLS to other tasks.
     pub request_tls: Option<RequestTls>,
     /// Whether only operators may read the texts of its keys. Gates ask for that.
     pub has_private_key_texts: bool,

@@ -1,4 +1,4 @@
-//! Whether a linked task's port for requests demands TLS.
+//! Whether the port for requests of a linked task or a gate demands TLS.
 //!
 //! The task says so itself. So a job can turn TLS on in one task after another, and
 //! callers need no new setting at the same moment.

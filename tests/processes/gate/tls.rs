@@ -2,6 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 
+use mandoline_tests::command::run_with;
 use mandoline_tests::http::ask;
 use mandoline_tests::paths::tls_file;
 use mandoline_tests::ports::free_addresses;
@@ -62,6 +63,28 @@ fn a_caller_without_a_right_never_reaches_the_server() {
     let _proxy =
         Process::start(&words(&["proxy", "--config", config.to_str().unwrap()], &cluster.options));
     until("the proxy", || ask(front, "GET", "/ann", "").filter(|it| it.status == 200));
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
+fn other_services_and_proxies_learn_that_a_gate_demands_certificates() {
+    let cluster = GuardedCluster::start();
+    let options = ["--state=rebuild", "--gate-tls-name=localhost"];
+    let (_agent, _, server) = cluster.gate_with("mutual", Ipv4Addr::new(127, 0, 0, 2), &options);
+    let _server = Server::start(server, HookMode::Works);
+
+    let [front, admin] = free_addresses();
+    let addresses = [format!("--listen={front}"), format!("--admin={admin}")];
+    let options = [&cluster.options[..], &addresses].concat();
+    let _proxy = Process::start(&words(&["proxy", "--job=rooms", "--key=path:0"], &options));
+    until("the proxy", || ask(front, "POST", "/ann/add", "x").filter(|it| it.status == 200));
+
+    let other_job = [("MANDOLINE_JOB".to_owned(), "carts".to_owned())];
+    let apply = words(&["job", "apply", "-"], &cluster.options);
+    assert!(run_with(&apply, "{name: carts, consistency: exclusive}").status.success());
+    let mut caller = KeyedServer::spawn("caller", &[&cluster.variables()[..], &other_job].concat());
+    caller.agent.event(REGISTERED, &[]);
+    assert_eq!(caller.server.call("/client", "ann"), "xy");
 }
 
 #[test]
