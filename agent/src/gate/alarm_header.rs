@@ -1,25 +1,25 @@
 //! The header in which a server names the time of a key's alarm.
 //!
 //! A server with alarms sends it for each key, with `none` if there is no time. So the gate learns
-//! at its start whether the server has alarms, and no other server pays for them.
+//! at its start whether the server has alarms, and no other server pays for them. A version
+//! that has alarms only for its request ids sends `unknown` for state that a newer one may have
+//! written, so that a rollback erases no time.
 
 use http::header::{HeaderMap, HeaderName};
-use mandoline::key_engine::WallTime;
+use mandoline::key_engine::{RowAlarm, WallTime};
 use mandoline_core::owner::store::LAST_ALARM;
 
 pub(super) const ALARM: HeaderName = HeaderName::from_static("mandoline-alarm");
 
 /// Reads the header, which a server has if and only if it `has_alarms`. The error continues a
 /// sentence about the call.
-pub(super) fn read_alarm(
-    headers: &HeaderMap,
-    has_alarms: bool,
-) -> Result<Option<WallTime>, &'static str> {
+pub(super) fn read_alarm(headers: &HeaderMap, has_alarms: bool) -> Result<RowAlarm, &'static str> {
     let mut values = headers.get_all(ALARM).into_iter();
     match (values.next(), values.next()) {
-        (None, _) if !has_alarms => Ok(None),
+        (None, _) if !has_alarms => Ok(RowAlarm::None),
         (None, _) => Err("lacks the header mandoline-alarm: send `none` if the key has no alarm"),
-        (Some(value), None) if value == "none" => Ok(None),
+        (Some(value), None) if value == "none" => Ok(RowAlarm::None),
+        (Some(value), None) if value == "unknown" => Ok(RowAlarm::Kept),
         (Some(_), _) if !has_alarms => Err(
             "has the header mandoline-alarm, which it lacked at the gate's start: send `none` for each key without an alarm, also for an unknown one",
         ),
@@ -28,7 +28,7 @@ pub(super) fn read_alarm(
             let millis = millis.filter(|it| it.is_finite() && second.is_none()).ok_or(
                 "has an invalid header mandoline-alarm: send milliseconds since 1970, or `none`",
             )?;
-            Ok(Some(LAST_ALARM.min(WallTime::from_millis(millis.ceil() as u64))))
+            Ok(RowAlarm::At(LAST_ALARM.min(WallTime::from_millis(millis.ceil() as u64))))
         }
     }
 }
@@ -39,15 +39,16 @@ mod tests {
 
     #[test]
     fn any_number_is_a_time_and_all_else_has_advice() {
-        let at = |millis| Ok(Some(WallTime::from_millis(millis)));
+        let at = |millis| Ok(RowAlarm::At(WallTime::from_millis(millis)));
         for (values, has_alarms, expected) in [
-            (&[][..], false, Ok(None)),
-            (&["none"], false, Ok(None)),
-            (&["none"], true, Ok(None)),
+            (&[][..], false, Ok(RowAlarm::None)),
+            (&["none"], false, Ok(RowAlarm::None)),
+            (&["none"], true, Ok(RowAlarm::None)),
+            (&["unknown"], true, Ok(RowAlarm::Kept)),
             (&["1800000000000"], true, at(1_800_000_000_000)),
             (&["7.2"], true, at(8)),
             (&["-5"], true, at(0)),
-            (&["1e300"], true, Ok(Some(LAST_ALARM))),
+            (&["1e300"], true, Ok(RowAlarm::At(LAST_ALARM))),
             (&[], true, Err("lacks")),
             (&["7"], false, Err("at the gate's start")),
             (&["NaN"], true, Err("invalid")),

@@ -11,7 +11,7 @@ use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Version, header
 use mandoline::http::headers::lists;
 use mandoline::key_engine::{
     Application, CALL_TIMEOUT, Export, ExportError, HashedState, ImportError, NamedKey, Ownership,
-    STATE_MAX_BYTES, StateDigest, UnloadReason, WallTime,
+    RowAlarm, STATE_MAX_BYTES, StateDigest, UnloadReason, WallTime,
 };
 use mandoline::slicelet::Guard;
 use mandoline_upstream::health_check::REDIRECT_ADVICE;
@@ -41,6 +41,8 @@ pub(super) struct Handlers {
     /// Whether the server has left the mark out of a 304, as Django's middleware does.
     has_bare_304: AtomicBool,
     has_alarms: AtomicBool,
+    /// Whether the server can read the time of a state. It may have alarms only for request ids.
+    reads_alarms: AtomicBool,
 }
 
 /// Why a PUT has failed.
@@ -98,7 +100,11 @@ impl Application for Handlers {
 
         let headers = response.headers().clone();
         let state = match self.read_export(response)? {
-            Export::State(bytes) => HashedState::new(bytes, self.read_alarm(&headers)?),
+            Export::State(bytes) => {
+                let alarm = self.read_alarm(&headers)?;
+                let is_alarm_known = alarm != RowAlarm::Kept;
+                HashedState { is_alarm_known, ..HashedState::new(bytes, alarm.time()) }
+            }
             without_state => without_state.try_into()?,
         };
         self.marks.note_state(&key.text, &headers, state.digest);
@@ -111,6 +117,10 @@ impl Application for Handlers {
 
     fn was_busy(&self, key: &NamedKey) -> bool {
         self.marks.was_busy(&key.text)
+    }
+
+    fn reads_alarm_of(&self, _: &NamedKey) -> bool {
+        self.reads_alarms.load(Ordering::Relaxed)
     }
 
     fn imported_alarm(&self, key: &NamedKey) -> Option<WallTime> {
@@ -167,6 +177,7 @@ impl Handlers {
             has_missed_import: AtomicBool::new(false),
             has_bare_304: AtomicBool::new(false),
             has_alarms: AtomicBool::new(false),
+            reads_alarms: AtomicBool::new(true),
         }
     }
 
@@ -182,6 +193,8 @@ impl Handlers {
     /// Records whether the server has alarms, by its response for a key that it cannot have.
     pub(super) fn note_unknown_key(&self, response: &HeaderMap) {
         self.has_alarms.fetch_or(response.contains_key(ALARM), Ordering::Relaxed);
+        let is_unknown = read_alarm(response, true) == Ok(RowAlarm::Kept);
+        self.reads_alarms.store(!is_unknown, Ordering::Relaxed);
     }
 
     /// Asks the server for the time of a key's alarm.
@@ -194,7 +207,7 @@ impl Handlers {
             return if is_lost { Err(forgotten()) } else { Ok(None) };
         }
         match response.status() {
-            StatusCode::OK => self.read_alarm(response.headers()),
+            StatusCode::OK => self.read_alarm(response.headers()).map(RowAlarm::time),
             StatusCode::NO_CONTENT => Ok(None),
             status => Err(ExportError::Failed(self.refusal("GET", status, ""))),
         }
@@ -259,7 +272,7 @@ impl Handlers {
         if may_have_alarm {
             // The header is optional here. If the GET fails too, an early ring asks again.
             let time = match read_alarm(response.headers(), true) {
-                Ok(time) => time,
+                Ok(alarm) => alarm.time(),
                 Err(_) => self.alarm_of(key).await.unwrap_or(Some(WallTime::ZERO)),
             };
             self.marks.note_imported_alarm(&key.text, time);
@@ -329,7 +342,7 @@ impl Handlers {
         }
     }
 
-    fn read_alarm(&self, response: &HeaderMap) -> Result<Option<WallTime>, ExportError> {
+    fn read_alarm(&self, response: &HeaderMap) -> Result<RowAlarm, ExportError> {
         let time = read_alarm(response, self.has_alarms());
         time.map_err(|how| ExportError::InvalidState(self.failure("GET", how)))
     }

@@ -30,7 +30,7 @@ class Response:
 
     def alarm(self) -> float | str | None:
         value = self.headers["mandoline-alarm"]
-        return value if value in (None, "none") else float(value)
+        return value if value in (None, "none", "unknown") else float(value)
 
 
 @dataclass

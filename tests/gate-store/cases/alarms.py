@@ -98,6 +98,24 @@ def alarms_follow_a_replaced_state(service: Service, _: History) -> None:
     assert saved == [["put", "rung"], ["put", "rung"], ["put"], ["put"]], saved
 
 
+def alarms_after_a_rollback(service: Service, _: History) -> None:
+    start_gates(service, "", "a")
+    set_alarms(service, "0", "failing")
+    service.stop_gate("a")
+    (service.folder / "mended").touch()
+
+    service.start_gate("old", "", lists_server("old", "unknown-alarms"))
+    assert ask(service.port, "POST", "/failing?id=old").status == 200
+    (service.folder / "new.json").write_text(json.dumps({"ids": ["put"]}))
+    service.mandoline("store", "put", JOB, "replaced", str(service.folder / "new.json"), "--raw")
+    service.stop_gate("old")
+    assert due_keys(service) == ["failing"]
+
+    start_gates(service, "", "a")
+    service.until("it has rung", lambda: not due_keys(service))
+    assert json.loads(service.saved_state("failing"))["ids"] == ["set", "old", "rung"]
+
+
 def start_gates(service: Service, options: str, *names: str) -> None:
     for name in names:
         service.start_gate(name, options, lists_server(name, "alarms"))
@@ -124,4 +142,4 @@ def due_keys(service: Service) -> list[str]:
 
 
 CASES = [fatal_alarm, bad_alarms, alarms_after_a_crash, alarms_in_memory, alarms_follow_a_replaced_state]
-CASES += [undeclared_alarm]
+CASES += [undeclared_alarm, alarms_after_a_rollback]

@@ -15,6 +15,7 @@
 // the file NAME.port. The options are:
 //
 //   alarms             the server has alarms
+//   unknown-alarms     it cannot read the times of its states, like a version that has alarms only for request ids
 //   etag               the hook's GET has an ETag
 //   lowercase          requests use their key in lower case, but the hook does not
 //   unmarked           only the hook's GET returns the mark
@@ -176,7 +177,9 @@ function pack(key, request, response) {
   if (fault === "unframed")
     return request.socket.end(`HTTP/1.0 200 OK\r\nmandoline-mark: ${entry?.mark}\r\n\r\n{"ids":[`);
   if (entry?.mark) response.setHeader("mandoline-mark", entry.mark);
-  if (option === "alarms" || entry?.state.alarm) response.setHeader("mandoline-alarm", entry?.state.alarm ?? "none");
+  const alarm = entry?.state.alarm;
+  if (option === "unknown-alarms") response.setHeader("mandoline-alarm", "unknown");
+  else if (option === "alarms" || alarm) response.setHeader("mandoline-alarm", alarm ?? "none");
   if (fault) return response.writeHead(Number(fault)).end();
   // These two keys have work that no request stands for.
   if (key === "busy" && !existsSync("rest")) response.setHeader("mandoline-busy", "1");

@@ -21,6 +21,8 @@ export class Entry {
   ringing;
   /** Counts the objects that were dropped, because the next one may repeat their versions. */
   #generation = 0;
+  /** Whether the object is from a PUT, so that a version with another lifecycle may have written it. */
+  #isImported;
   #lifecycle;
 
   /**
@@ -39,6 +41,7 @@ export class Entry {
     this.mark = mark;
     this.object = state.object;
     this.requests = state.requests;
+    this.#isImported = state.object !== undefined;
   }
 
   /**
@@ -57,6 +60,7 @@ export class Entry {
     this.object = undefined;
     this.loading = undefined;
     this.#generation++;
+    this.#isImported = false;
     if (object) this.#lifecycle.close?.(object);
   }
 
@@ -85,6 +89,13 @@ export class Entry {
   alarmAt() {
     const object = this.#keptObject();
     return object ? this.#lifecycle.alarmAt?.(object) : this.requests.lastForgetAt();
+  }
+
+  /** Returns true if the object may name a time that only a version with `alarmAt` can read. */
+  hasUnknownAlarm() {
+    // An object that was empty has left the store, and its next content has to end the alarm of the ids.
+    this.#isImported &&= this.#keptObject() !== undefined;
+    return this.#isImported && !this.#lifecycle.alarmAt;
   }
 
   /**

@@ -100,7 +100,8 @@ export class Hook {
    */
   #alarmHeader(entry) {
     if (!this.#lifecycle.alarmAt && !this.#lifecycle.rememberRequests) return {};
-    return { "mandoline-alarm": String(entry?.alarmAt() ?? "none") };
+    const isUnknown = entry ? entry.hasUnknownAlarm() : !this.#lifecycle.alarmAt;
+    return { "mandoline-alarm": isUnknown ? "unknown" : String(entry?.alarmAt() ?? "none") };
   }
 
   /**

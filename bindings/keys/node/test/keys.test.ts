@@ -152,6 +152,19 @@ test("behind a gate without marks, a session that outlives a PUT gets the new ob
   assert.deepEqual(await keys.get(handshake), { text: "back" });
 });
 
+test("without alarmAt, an object that is filled again ends the alarm of its ids", async (context) => {
+  const { keys, hook, put } = await serve(context, { rememberRequests: 600_000, isEmpty: (note) => !note.text });
+  await put("a", "m1", "saved");
+  const note = await keys.get(requestFor("a"));
+  const alarms = [];
+  for (const text of ["changed", "", "filled"]) {
+    note.text = text;
+    const response = await fetch(`${hook}?key=a`, { headers: { "mandoline-hook": "1" } });
+    alarms.push(response.headers.get("mandoline-alarm"));
+  }
+  assert.deepEqual(alarms, ["unknown", "none", "none"]);
+});
+
 test("a retry waits for an alarm that is still running, which can remove its key", async (context) => {
   const slow = slowLoad();
   let calls = 0;

@@ -30,6 +30,8 @@ class Entry(Generic[T]):
     # Counts the changes that the value's version does not show: those of the ids, and new values, which may repeat
     # the version of the old one.
     generation: int = 0
+    # Whether the value follows from that of a PUT, so that a version with another lifecycle may have written it.
+    is_imported: bool = False
     # The last GET has seen the key busy, so the gate's copy may lack the work's result.
     was_busy: bool = False
     # Guards the fields above, so that the gate never saves a change without its id, or half of a change.

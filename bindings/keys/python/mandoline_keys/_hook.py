@@ -137,6 +137,7 @@ class Hook(Generic[T]):
         except UnknownFormatError as error:
             log.error("a key is refused, because this version cannot read %s", error)
             return Reply(422, {})
+        entry.is_imported = entry.value is not None
         # This calls `alarm_at`, whose error must leave the old entry in place.
         headers = self._headers(entry)
         self._entries.install(key, entry)
@@ -163,9 +164,16 @@ class Hook(Generic[T]):
         headers = {MARK_HEADER: entry.mark} if entry.mark else {}
         # A server with alarms has to send this header for each key.
         if self._lifecycle.alarm_at or self._lifecycle.remember_requests:
-            time_ms = self._alarm_ms(entry)
-            headers["mandoline-alarm"] = "none" if time_ms is None else f"{time_ms:.3f}"
+            headers["mandoline-alarm"] = self._alarm_header(entry)
         return headers
+
+    def _alarm_header(self, entry: Entry[T]) -> str:
+        # An imported value may name a time that only a version with `alarm_at` can read. The gate learns that this
+        # is no such version from a key without a mark.
+        if (entry.is_imported or not entry.mark) and not self._lifecycle.alarm_at:
+            return "unknown"
+        time_ms = self._alarm_ms(entry)
+        return "none" if time_ms is None else f"{time_ms:.3f}"
 
     def _alarm_ms(self, entry: Entry[T]) -> float | None:
         if entry.value is None:

@@ -41,6 +41,7 @@ class Keys(Lifecycle[T]):
         """The ids of requests stay, so that a repeat does not change the next value."""
         with self._entries.locked(Call(request)) as entry:
             entry.value = None
+            entry.is_imported = False
 
     def once(self, request: Request, body: bytes | str, change: Callable[[], R]) -> R:
         """Runs `change` once, however often a request with this `Idempotency-Key` comes. Repeats get the same result.

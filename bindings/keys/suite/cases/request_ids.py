@@ -191,6 +191,20 @@ def test_a_version_without_the_setting_keeps_ids_and_has_no_once(full: Gate, pla
     expect(full.ask("/get"), "200 m2 changed")
 
 
+def test_a_version_with_only_ids_ends_no_alarm_that_it_cannot_read(with_ids: Gate) -> None:
+    expect(with_ids.get().alarm(), "unknown")
+    expect(with_ids.put(b"format 2\nat 5000 ring").alarm(), "unknown")
+    with_ids.ask("/append", " ", with_id("one"))
+    expect(with_ids.get().alarm(), "unknown")
+
+    # The time of the ids replaces that of a removed value, and the next value ends it.
+    with_ids.ask("/remove")
+    only_ids = with_ids.get()
+    expect(only_ids.alarm(), rows_of(only_ids)[0][2])
+    with_ids.ask("/set", "new")
+    expect(with_ids.get().alarm(), "none")
+
+
 def test_unknown_or_damaged_ids_refuse_the_key(full: Gate) -> None:
     full.put(b"format 2\nold")
     expect(full.put(b"requests 2\n[]\nformat 2\nnew", "m2"), "422")

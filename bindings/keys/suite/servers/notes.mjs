@@ -12,8 +12,7 @@ import { WebSocketServer } from "ws";
 let packs = 0;
 
 /** @type {Partial<import("mandoline-keys").Lifecycle<Note>>} */
-const alarmsAndIds = {
-  rememberRequests: 10 * 60 * 1000,
+const alarms = {
   alarmAt: ({ text }) => (text.startsWith("at ") ? Number(text.split(" ")[1]) : undefined),
   async alarm(note, request) {
     const [, , action, port] = note.text.split(" ");
@@ -40,7 +39,8 @@ export const keys = new Keys({
   version: ({ text }) => text.length,
   isEmpty: ({ text }) => text === "",
   isBusy: ({ text }) => text === "busy",
-  ...(process.env.PLAIN ? {} : alarmsAndIds),
+  ...(process.env.NO_ALARMS ? {} : alarms),
+  ...(process.env.NO_IDS ? {} : { rememberRequests: 10 * 60 * 1000 }),
 });
 
 /**

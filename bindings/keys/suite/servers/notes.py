@@ -11,7 +11,7 @@ from mandoline_keys import Keys, Request
 class Notes:
     def __init__(self, alarm: Callable[[str, Request], Awaitable[None] | None]) -> None:
         self.packs = 0
-        is_plain = "PLAIN" in os.environ
+        has_alarms = "NO_ALARMS" not in os.environ
         self.keys = Keys[str](
             format=2,
             also_reads=[0],
@@ -19,9 +19,9 @@ class Notes:
             unpack=unpack,
             version=len,
             is_busy=lambda note: note == "busy",
-            alarm_at=None if is_plain else alarm_at,
-            alarm=None if is_plain else alarm,
-            remember_requests=None if is_plain else timedelta(minutes=10),
+            alarm_at=alarm_at if has_alarms else None,
+            alarm=alarm if has_alarms else None,
+            remember_requests=None if "NO_IDS" in os.environ else timedelta(minutes=10),
         )
 
     def pack(self, note: str) -> bytes:
