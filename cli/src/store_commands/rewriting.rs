@@ -169,12 +169,19 @@ fn check_is_stopped(job: &JobName, status: &pb::JobStatus) -> Result<(), UserErr
             .try_this("check the assigners: mandoline cluster status"));
     }
     if !status.tasks.is_empty() {
+        // The brake keeps the tasks of a job in the list if all of them have crashed.
+        let advice = match status.tasks.iter().any(|task| task.connected) {
+            true => format!("stop them all, until `mandoline task list {job}` shows none"),
+            false => format!(
+                "none is connected. If you know that they have stopped, run `mandoline task believe-lost {job}`, and wait until `mandoline task list {job}` shows none"
+            ),
+        };
         return Err(UserError::new(format!(
             "job {job} has {}",
             counted(status.tasks.len() as u64, "task")
         ))
         .because("a task keeps copies of keys, and would write them back")
-        .try_this(format!("stop them all, until `mandoline task list {job}` shows none")));
+        .try_this(advice));
     }
     Ok(())
 }

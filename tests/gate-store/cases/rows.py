@@ -139,9 +139,15 @@ def export_drop_and_import(service: Service, history: History) -> None:
     service.mandoline("store", "import", JOB, str(file), "--replace")
     assert service.run("store", "export", JOB).stdout == exported.stdout
 
-    service.start_gate("a")
+    service.start_gates("a", "b")
     history.until_appended("ann")
     history.check_after_crash()
+
+    # Tasks that have all crashed stay in the list, so they cannot be stopped.
+    for name in "ab":
+        service.until_serving(name)
+    service.kill_gates()
+    service.until("the advice", lambda: "believe-lost" in refusal("drop", JOB))
 
 
 def put_one_key(service: Service, _: History) -> None:
