@@ -13,16 +13,17 @@ other_builds := released wheel
 with_test_programs := update history chart clients traces python packages
 background := simulator
 release_builds := carry install sweeps fuzz rules macos docs benches
-release_checks := hosts services session-apps library update-keyed released-manual week-stored store-history auction keys-install
-release_alone := kubelet gate-store-bench
+release_checks := hosts services session-apps library update-keyed released-manual week-stored store-history auction keys-install plans
+release_alone := kubelet gate-store-bench store-scale
 
 # The groups. GitHub has one job for each of the first four, whose steps share their builds.
+# `shipping` builds two more binaries, which would take a cold run beyond 70 minutes on two cores.
 group.lint := $(first) $(linters) clippy
 group.rust := quick-tests tests processes traces simulator
-group.programs := $(with_binary) your-proxy week-linked clients history
-group.shipping := chart update python packages
-group.default := $(group.lint) $(group.rust) $(group.programs) $(group.shipping)
-group.release := $(release_builds) $(release_checks) $(release_alone)
+group.programs := $(with_binary) your-proxy week-linked clients history python
+group.shipping := chart update packages
+group.default := $(group.lint) $(group.rust) $(group.programs)
+group.release := $(group.shipping) $(release_builds) $(release_checks) $(release_alone)
 
 all: stage-release-alone
 

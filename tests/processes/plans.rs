@@ -38,6 +38,7 @@ fn core(step: &Value) -> Value {
 }
 
 #[test]
+#[ignore = "keeps two cores busy for minutes"]
 fn a_hundred_plans_on_a_live_cluster_are_applied_or_refused_with_the_change() {
     let mut scene = Scene::start();
     for name in ["kv-2", "kv-3"] {
