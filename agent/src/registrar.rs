@@ -24,10 +24,11 @@ use tracing::{info, warn};
 
 use crate::child::port::{PortWatch, WrongPort};
 use crate::context::{AgentContext, LastCheck, ServingTask, StartedServer};
+use crate::gate::Gate;
 use crate::gate::contract::Unfit;
 use crate::gate::hook::HOST_ADVICE;
 use crate::gate::state::Standing;
-use crate::gate::{Gate, is_relieved};
+use crate::gate::succession::is_relieved;
 use crate::registrar::drain::{DrainCause, drain_task};
 use crate::server_entry::ServerEntry;
 

@@ -19,9 +19,10 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use crate::child::output::OutputTail;
+use crate::gate::Gate;
 use crate::gate::state::Standing;
+use crate::gate::succession::is_refusal;
 use crate::gate::trial::RowTrial;
-use crate::gate::{Gate, is_refusal};
 use crate::reload::socket::{Connection, ReloadReport};
 use crate::started_servers::{POLL_EVERY, RunningServer, StartedServers};
 
