@@ -3,10 +3,12 @@ import { appendFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { Keys, keyOf } from "../../../bindings/keys/node/src/index.js";
 
-/** @type {Keys<{ due?: number, visits: number }>} */
+/** @typedef {{ due?: number, visits: number }} Timer */
+
+/** @type {Keys<Timer>} */
 const timers = new Keys({
   format: 1,
-  load: () => ({ visits: 0 }),
+  load: () => /** @type {Timer} */ ({ visits: 0 }),
   pack: (timer) => JSON.stringify(timer),
   unpack: (bytes) => JSON.parse(bytes.toString()),
   alarmAt: (timer) => timer.due,
