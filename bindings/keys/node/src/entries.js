@@ -14,7 +14,7 @@ export const WRONG_MARK = "none";
  */
 export function keyOf(request) {
   const key = request.headers["mandoline-gate-key"];
-  if (typeof key === "string") return percentDecode(key);
+  if (typeof key === "string") return key.includes("%") ? percentDecode(key) : key;
   throw new Error("no header mandoline-gate-key: call through a gate, with a key of up to 1,024 bytes");
 }
 
@@ -22,7 +22,7 @@ export function keyOf(request) {
 export class Entries {
   /** @type {Map<string, Entry<T>>} */
   #entries = new Map();
-  /** @type {WeakMap<Request, string | undefined>} */
+  /** @type {WeakMap<Request, string>} */
   #marksAtArrival = new WeakMap();
   #lifecycle;
 
@@ -43,21 +43,23 @@ export class Entries {
    */
   entryOf(request) {
     const key = keyOf(request);
-    const entry = this.#entries.get(key) ?? new Entry(this.#lifecycle);
-    if (!this.#marksAtArrival.has(request)) this.#marksAtArrival.set(request, entry.mark);
-    if (this.#marksAtArrival.get(request) !== entry.mark) return undefined;
+    const known = this.#entries.get(key);
+    const markAtArrival = this.#marksAtArrival.get(request);
+    const mark = known?.mark ?? WRONG_MARK;
+    if (markAtArrival === undefined) this.#marksAtArrival.set(request, mark);
+    else if (markAtArrival !== mark) return undefined;
+    if (known) return known;
+
+    const entry = new Entry(this.#lifecycle);
     this.#entries.set(key, entry);
     return entry;
   }
 
   /**
-   * Returns the mark of the only entry that a request may use, or nothing if the request has no key.
+   * Returns the mark of the only entry that a request may use. The request must have been given to `entryOf`.
    * @param {Request} request
    */
   markOf(request) {
-    if (!request.headers["mandoline-gate-key"]) return undefined;
-    // The first call for a request records the mark.
-    this.entryOf(request);
     return this.#marksAtArrival.get(request) ?? WRONG_MARK;
   }
 

@@ -1,9 +1,11 @@
 // What the server knows about one key.
 
 import { RequestLog } from "./requests.js";
+import { packState } from "./state.js";
 
 /** @import { Lifecycle } from "./lifecycle.js" */
 /** @import { State } from "./state.js" */
+/** @import { Versions } from "./versions.js" */
 
 /**
  * Each PUT of the gate makes a new entry.
@@ -19,6 +21,8 @@ export class Entry {
    * @type {Promise<void> | undefined}
    */
   ringing;
+  /** @type {Versions<T> | undefined} */
+  versions;
   /** Counts the objects that were dropped, because the next one may repeat their versions. */
   #generation = 0;
   /** Whether the object is from a PUT, so that a version with another lifecycle may have written it. */
@@ -68,21 +72,21 @@ export class Entry {
     return Boolean(this.object ? this.#lifecycle.isBusy?.(this.object) : this.loading);
   }
 
-  /**
-   * Returns the parts that are worth keeping, or nothing if the key has no state.
-   * @returns {State<T> | undefined}
-   */
-  state() {
-    const object = this.#keptObject();
-    return object || !this.requests.isEmpty() ? { requests: this.requests, object } : undefined;
+  /** Returns the bytes of the parts that are worth keeping. A key without state has none. */
+  pack() {
+    return packState(this.#lifecycle, { requests: this.requests, object: this.#keptObject() });
   }
 
-  /** Returns a text that changes with each change of the state, if the lifecycle has a `version`. */
+  hasObject() {
+    return this.#keptObject() !== undefined;
+  }
+
+  /** Returns a text that changes with each change of the state, or nothing for an object without a `version`. */
   tag() {
     const object = this.#keptObject();
-    if (!object || !this.#lifecycle.version) return undefined;
-    const revision = this.requests.revision > 0 ? `/${this.requests.revision}` : "";
-    return `"${this.#generation}-${encodeURIComponent(this.#lifecycle.version(object))}${revision}"`;
+    if (!object) return this.requests.isEmpty() ? "no state" : `ids ${this.requests.revision}`;
+    if (!this.#lifecycle.version) return undefined;
+    return `${this.#generation}-${this.requests.revision}-${this.#lifecycle.version(object)}`;
   }
 
   /** A key with only request ids may never get another request, so it needs an alarm to delete them. */
@@ -91,11 +95,10 @@ export class Entry {
     return object ? this.#lifecycle.alarmAt?.(object) : this.requests.lastForgetAt();
   }
 
-  /** Returns true if the object may name a time that only a version with `alarmAt` can read. */
-  hasUnknownAlarm() {
-    // An object that was empty has left the store, and its next content has to end the alarm of the ids.
-    this.#isImported &&= this.#keptObject() !== undefined;
-    return this.#isImported && !this.#lifecycle.alarmAt;
+  /** Returns the value of the header `mandoline-alarm`, or nothing if the server has no alarms. */
+  alarmText() {
+    if (!this.#lifecycle.alarmAt && !this.#lifecycle.rememberRequests) return undefined;
+    return this.#hasUnknownAlarm() ? "unknown" : String(this.alarmAt() ?? "none");
   }
 
   /**
@@ -111,6 +114,13 @@ export class Entry {
       this.ringing = undefined;
     });
     await this.ringing;
+  }
+
+  /** Returns true if the object may name a time that only a version with `alarmAt` can read. */
+  #hasUnknownAlarm() {
+    // An object that was empty has left the store, and its next content has to end the alarm of the ids.
+    this.#isImported &&= this.hasObject();
+    return this.#isImported && !this.#lifecycle.alarmAt;
   }
 
   /** Only state can have an alarm, so an object with a time is not empty. */

@@ -2,7 +2,8 @@
 
 import { WRONG_MARK } from "./entries.js";
 import { Entry } from "./entry.js";
-import { packState, UnknownFormatError, unpackState } from "./state.js";
+import { UnknownFormatError, unpackState } from "./state.js";
+import { Versions } from "./versions.js";
 
 /** @import { IncomingMessage, OutgoingHttpHeaders } from "node:http" */
 /** @import { Entries } from "./entries.js" */
@@ -15,10 +16,11 @@ import { packState, UnknownFormatError, unpackState } from "./state.js";
 
 /** The most that a gate carries for one key. */
 const BODY_MAX_BYTES = 16 * 1024 * 1024;
+const HOOK_URL = /^\/_keys(?:\/alarm)?(?:\?|$)/;
 
 /** @param {IncomingMessage} request */
 export function isForHook({ url }) {
-  return ["/_keys", "/_keys/alarm"].includes(url?.split("?")[0] ?? "");
+  return HOOK_URL.test(url ?? "");
 }
 
 /** @template T */
@@ -48,7 +50,9 @@ export class Hook {
     if (path === "/_keys/alarm") return this.#ring(key);
     const body = await readBody(request);
     if (!body) return [413];
-    if (request.method === "PUT") return this.#import(key, body, request.headers["mandoline-mark"]?.toString());
+    if (request.method === "PUT") {
+      return this.#import(key, body, request.headers["mandoline-mark"]?.toString(), inlineMaxBytesOf(request));
+    }
 
     /** @type {{ keys: string[], reason: UnloadReason }} */
     const { keys, reason } = JSON.parse(body.toString());
@@ -68,8 +72,8 @@ export class Hook {
     if (entry.mark) return this.#snapshot(entry, knownTag);
     await entry.loading?.catch(() => {});
     if (entry.isBusy()) return [409];
-    const state = entry.state();
-    return state ? [200, packState(this.#lifecycle, state)] : [204];
+    const bytes = entry.pack();
+    return bytes.length > 0 ? [200, bytes] : [204];
   }
 
   /**
@@ -85,12 +89,17 @@ export class Hook {
     // The gate may save a busy key, but does not move it or close its sockets.
     entry.wasBusy = entry.isBusy();
     if (entry.wasBusy) headers["mandoline-busy"] = "1";
-    const state = entry.state();
-    if (!state) return [204, undefined, headers];
+
+    const { versions } = entry;
     const tag = entry.tag();
-    if (tag) headers.etag = tag;
-    if (tag && tag === knownTag) return [304, undefined, headers];
-    return [200, packState(this.#lifecycle, state), headers];
+    if (tag !== undefined && entry.hasObject()) {
+      // Responses carry states between two GETs, so a tag that comes back must not look unchanged. A number never does.
+      headers.etag = `"${versions ? versions.observe(tag) : encodeURIComponent(tag)}"`;
+    }
+    const bytes = knownTag && knownTag === headers.etag ? undefined : entry.pack();
+    if (versions) headers["mandoline-version"] = versions.noteExport(tag, bytes);
+    if (!bytes) return [304, undefined, headers];
+    return bytes.length > 0 ? [200, bytes, headers] : [204, undefined, headers];
   }
 
   /**
@@ -100,8 +109,8 @@ export class Hook {
    */
   #alarmHeader(entry) {
     if (!this.#lifecycle.alarmAt && !this.#lifecycle.rememberRequests) return {};
-    const isUnknown = entry ? entry.hasUnknownAlarm() : !this.#lifecycle.alarmAt;
-    return { "mandoline-alarm": isUnknown ? "unknown" : String(entry?.alarmAt() ?? "none") };
+    const textWithoutEntry = this.#lifecycle.alarmAt ? "none" : "unknown";
+    return { "mandoline-alarm": entry?.alarmText() ?? textWithoutEntry };
   }
 
   /**
@@ -119,13 +128,19 @@ export class Hook {
    * @param {string} key
    * @param {Buffer} body
    * @param {string} [mark]
+   * @param {number} [inlineMaxBytes]
    * @returns {Reply}
    */
-  #import(key, body, mark) {
+  #import(key, body, mark, inlineMaxBytes) {
     try {
       const state = mark && body.length === 0 ? undefined : unpackState(this.#lifecycle, body);
       const entry = new Entry(this.#lifecycle, mark, state);
+      /** @type {OutgoingHttpHeaders} */
       const headers = { ...(mark && { "mandoline-mark": mark }), ...(state && this.#alarmHeader(entry)) };
+      if (mark && inlineMaxBytes !== undefined) {
+        entry.versions = new Versions(entry, inlineMaxBytes);
+        headers["mandoline-version"] = entry.versions.observePacked(entry.tag(), body);
+      }
       this.#entries.replace(key, entry);
       return [204, undefined, headers];
     } catch (error) {
@@ -157,6 +172,16 @@ export class Hook {
     if (this.#entries.find(key) === entry) this.#entries.replace(key, undefined);
     return true;
   }
+}
+
+/**
+ * Returns how many bytes of state a response may carry, or nothing if responses must not describe the state.
+ * @param {IncomingMessage} put
+ */
+function inlineMaxBytesOf({ headers, httpVersionMajor }) {
+  const text = String(headers["mandoline-inline"]);
+  // In a response of node:http2, this package could not keep the application from setting the same headers.
+  return httpVersionMajor === 1 && /^\d{1,9}$/.test(text) ? Number(text) : undefined;
 }
 
 /**

@@ -117,7 +117,8 @@ export class Keys {
     const { server } = /** @type {{ server?: EventEmitter }} */ (request.socket);
     if (server) this.#marker.markAllResponses(server);
     if (!isForHook(request)) {
-      this.#marker.markResponse(request, response);
+      // Only a request that came before the first call lacks its mark.
+      if (!response.hasHeader("mandoline-mark")) this.#marker.markResponse(request, response);
       return false;
     }
     this.#hook.answer(request).then(

@@ -26,7 +26,7 @@ export interface Lifecycle<T> {
   unpack(bytes: Buffer, format: number): T;
   /**
    * Return a short value that changes with each change of the object, such as a counter. A gate with a
-   * store asks for the object after each output, and `pack` is skipped if the version is the same.
+   * store needs the state after each output, and `pack` is skipped if the version is the same.
    */
   version?(object: T): string | number;
   /** Return true if the object has nothing worth keeping. Then the gate may evict it to make room. */

@@ -1,6 +1,8 @@
 // Adds to each response the mark of its key, which proves to the gate which copy the handler has used.
 
+import { keyOf } from "./entries.js";
 import { isForHook } from "./hook.js";
+import { addLinesAtEnd, ignoreReservedHeaders, withoutReservedLines } from "./inline.js";
 
 /** @import { EventEmitter } from "node:events" */
 /** @import { IncomingMessage, ServerResponse } from "node:http" */
@@ -38,8 +40,16 @@ export class Marker {
    * @param {ServerResponse} response
    */
   markResponse(request, response) {
-    const mark = !isForHook(request) && this.#entries.markOf(request);
-    if (mark) response.setHeader("mandoline-mark", mark);
+    if (!request.headers["mandoline-gate-key"] || isForHook(request)) return;
+    const entry = this.#entries.entryOf(request);
+    response.setHeader("mandoline-mark", this.#entries.markOf(request));
+
+    const versions = entry?.versions;
+    if (!versions) return;
+    const key = keyOf(request);
+    ignoreReservedHeaders(response);
+    // An entry that has left has lost its object, and the gate must not take that for a change.
+    addLinesAtEnd(response, () => (this.#entries.find(key) === entry ? versions.headerLines() : ""));
   }
 
   /**
@@ -48,11 +58,15 @@ export class Marker {
    * @param {Duplex} connection
    */
   #markUpgrade(request, connection) {
+    if (!request.headers["mandoline-gate-key"]) return;
+    const hasVersions = Boolean(this.#entries.entryOf(request)?.versions);
     const mark = this.#entries.markOf(request);
-    if (!mark) return;
     const { write } = connection;
     /** @param {string} head */
-    const addMark = (head) => head.replace(/^HTTP\/.*\r\n/, (line) => `${line}mandoline-mark: ${mark}\r\n`);
+    const addMark = (head) => {
+      const allowed = hasVersions ? withoutReservedLines(head) : head;
+      return allowed.replace(/^HTTP\/.*\r\n/, (line) => `${line}mandoline-mark: ${mark}\r\n`);
+    };
     /** @type {(head: string | Uint8Array, ...rest: unknown[]) => boolean} */
     const writeMarked = (head, ...rest) => {
       connection.write = write;

@@ -127,7 +127,7 @@ test("a handler that outlives its key cannot change the state of a later PUT", a
   const { keys, call, put, unload } = await serve(context, {});
   const arrive = () => {
     const request = { url: "/a", socket: {}, ...requestFor("a") };
-    const response = { setHeader() {} };
+    const response = { hasHeader: () => false, setHeader() {} };
     assert.equal(keys.answerGate(request as unknown as IncomingMessage, response as unknown as ServerResponse), false);
     return request;
   };
