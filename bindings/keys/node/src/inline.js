@@ -27,7 +27,7 @@ export function withoutReservedLines(text) {
 }
 
 /**
- * Adds lines to the head if `end` sends it. A head that leaves earlier belongs to a stream, which may show later changes.
+ * Adds lines to the head if `end` sends it. A head that leaves earlier is a stream's, which may show later changes.
  * @param {ServerResponse & Internals} response
  * @param {() => string} headerLines
  */

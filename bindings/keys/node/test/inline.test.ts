@@ -2,11 +2,11 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
+import { createReadStream } from "node:fs";
 import { mkdtemp, rm } from "node:fs/promises";
 import { createServer, type IncomingMessage, type ServerResponse, request as send } from "node:http";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { Readable } from "node:stream";
 import { text } from "node:stream/consumers";
 import { type TestContext, test } from "node:test";
 import { Keys, type Lifecycle } from "../src/index.js";
@@ -93,7 +93,8 @@ test("a stream has no version", async (context) => {
   const { ask } = await serve(context);
   const streams: Handler[] = [
     (response) => response.write("first", () => response.end("last")),
-    (response) => Readable.from(["only"]).pipe(response),
+    // Later versions of Node join the writes of one tick, so a stream has to outlast that tick.
+    (response) => createReadStream(new URL(import.meta.url)).pipe(response),
     (response) => {
       response.flushHeaders();
       response.end();
