@@ -1,5 +1,6 @@
 """Plays the gate, and the callers behind it, for one key of a server."""
 
+import base64
 import json
 import socket
 import uuid
@@ -28,6 +29,15 @@ class Response:
         body = self.body.decode() if self.status in (200, 409) else ""
         return " ".join(filter(None, [str(self.status), *self.headers.get_all("mandoline-mark", []), busy, body]))
 
+    def version(self) -> int | None:
+        values = self.headers.get_all("mandoline-version", [])
+        assert len(values) <= 1 and all(value.isdecimal() for value in values), values
+        return int(values[0]) if values else None
+
+    def state(self) -> bytes | None:
+        value = self.headers["mandoline-state"]
+        return None if value is None else base64.b64decode(value, validate=True)
+
     def alarm(self) -> float | str | None:
         value = self.headers["mandoline-alarm"]
         return value if value in (None, "none", "unknown") else float(value)
@@ -42,8 +52,9 @@ class Gate:
     def other_key(self, prefix: str = "") -> "Gate":
         return Gate(self.port, self.has_sockets, prefix + uuid.uuid4().hex)
 
-    def put(self, state: bytes = b"", mark: str = "m1") -> Response:
-        return self.hook("PUT", "/_keys", state, MARKER | ({"mandoline-mark": mark} if mark else {}))
+    def put(self, state: bytes = b"", mark: str = "m1", inline: str = "") -> Response:
+        headers = {"mandoline-mark": mark, "mandoline-inline": inline}
+        return self.hook("PUT", "/_keys", state, MARKER | {name: value for name, value in headers.items() if value})
 
     def get(self, unless: str = "") -> Response:
         return self.hook("GET", "/_keys", b"", MARKER | ({"if-none-match": unless} if unless else {}))

@@ -1,6 +1,8 @@
 """The middleware for ASGI."""
 
+import asyncio
 from collections.abc import Awaitable, Callable, MutableMapping
+from functools import partial
 from typing import Any
 
 from ._call import KEY_HEADER, Call
@@ -8,8 +10,10 @@ from ._entries import WRONG_MARK, Arrival, Entries, arrival_of
 from ._hook import MARK_HEADER, Body, Hook, Reply, failure, forbidden, is_for_hook, is_from_gate, refusal
 from ._lifecycle import T
 from ._request_log import RequestError
+from ._versions import RESERVED_HEADERS
 
 RESPONSE_HEADS = "http.response.start", "websocket.accept", "websocket.http.response.start"
+RESERVED_NAMES = {name.encode() for name in RESERVED_HEADERS}
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
@@ -25,16 +29,28 @@ def wrap(app: App, hook: Hook[T], entries: Entries[T]) -> App:
         if not call.header(KEY_HEADER):
             return await app(scope, receive, send)
 
-        entries.entry_of(call)
-        response = _Response(send, arrival_of(call))
+        entry = entries.entry_of(call)
+        if not entry.versions:
+            return await _respond(app, call, receive, send)
+
+        # A thread may hold the key's lock for long, and the event loop must not wait for it.
+        sender = _InlineSender(send, partial(hook.describe, call.key(), entry, may_wait=False))
         try:
-            await app(scope, receive, response.send)
-        except RequestError as error:
-            if scope["type"] != "http" or (response.has_begun and not response.is_refused):
-                raise
-            await response.refuse(error)
+            await _respond(app, call, receive, sender.send)
+        finally:
+            await sender.flush()
 
     return serve
+
+
+async def _respond(app: App, call: Call, receive: Receive, send: Send) -> None:
+    response = _Response(send, arrival_of(call))
+    try:
+        await app(call.fields, receive, response.send)
+    except RequestError as error:
+        if call.fields["type"] != "http" or (response.has_begun and not response.is_refused):
+            raise
+        await response.refuse(error)
 
 
 class _Response:
@@ -63,6 +79,59 @@ class _Response:
             mark = MARK_HEADER.encode(), (self._arrival.mark or WRONG_MARK).encode("latin-1")
             message = {**message, "headers": [*(message.get("headers") or ()), mark]}
         await self._send(message)
+
+
+class _InlineSender:
+    """Describes the key's state in the head of a response whose body is a single message.
+
+    It holds the head until the next message, but only while the application runs on without a pause. So the head of a
+    stream does not wait for its first event.
+    """
+
+    def __init__(self, send: Send, describe: Callable[[], dict[str, str]]) -> None:
+        self._send = send
+        self._describe = describe
+        self._held: tuple[Message, asyncio.Handle] | None = None
+        self._sending: asyncio.Future[None] | None = None
+
+    async def send(self, message: Message) -> None:
+        if message["type"] in RESPONSE_HEADS:
+            headers = [pair for pair in message["headers"] if bytes(pair[0]).lower() not in RESERVED_NAMES]
+            message = {**message, "headers": headers}
+        if self._held and message["type"] == "http.response.body" and not message.get("more_body"):
+            head, _ = self._held
+            head["headers"] += [(name.encode(), value.encode()) for name, value in self._describe().items()]
+        await self.flush()
+
+        # Trailers may show a later state than the body.
+        if message["type"] == "http.response.start" and not message.get("trailers") and (loop := _running_loop()):
+            self._held = message, loop.call_soon(self._send_in_background)
+        else:
+            await self._send(message)
+
+    async def flush(self) -> None:
+        if self._held:
+            await self._send(self._take_head())
+        elif self._sending:
+            sending, self._sending = self._sending, None
+            await sending
+
+    def _send_in_background(self) -> None:
+        self._sending = asyncio.ensure_future(self._send(self._take_head()))
+
+    def _take_head(self) -> Message:
+        assert self._held, "taking the head cancels the call that would take it again"
+        (head, timer), self._held = self._held, None
+        timer.cancel()
+        return head
+
+
+def _running_loop() -> asyncio.AbstractEventLoop | None:
+    """Returns None in a server that runs on Trio."""
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
 
 
 async def _answer_gate(hook: Hook[T], call: Call, receive: Receive) -> Reply:

@@ -11,6 +11,7 @@ from typing import Generic
 from ._call import Call
 from ._lifecycle import T
 from ._request_log import RequestError, RequestLog
+from ._versions import Versions
 
 ARRIVAL_FIELD = "mandoline.arrival"
 # No PUT has this mark, so the gate rejects even a read from an entry that it has not loaded.
@@ -34,6 +35,7 @@ class Entry(Generic[T]):
     is_imported: bool = False
     # The last GET has seen the key busy, so the gate's copy may lack the work's result.
     was_busy: bool = False
+    versions: Versions | None = None
     # Guards the fields above, so that the gate never saves a change without its id, or half of a change.
     lock: threading.RLock = field(default_factory=threading.RLock)
     # An async `alarm` may outlast the gate's wait, and then a retry must not start another.

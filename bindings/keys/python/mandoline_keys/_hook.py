@@ -2,6 +2,8 @@
 
 import json
 import logging
+import re
+from base64 import b64encode
 from collections.abc import Awaitable
 from dataclasses import dataclass
 from typing import Generic, NamedTuple
@@ -12,12 +14,14 @@ from ._entries import ARRIVAL_FIELD, WRONG_MARK, Arrival, Entries, Entry, now_ms
 from ._lifecycle import Lifecycle, T
 from ._request_log import RequestError, to_json
 from ._state import UnknownFormatError, pack_state, unpack_state
+from ._versions import ALARM_HEADER, STATE_HEADER, Versions
 
 # The most that a gate carries for one key.
 BODY_MAX_BYTES = 16 * 1024 * 1024
 HOOK_PATH = "/_keys"
 ALARM_PATH = "/_keys/alarm"
 MARK_HEADER = "mandoline-mark"
+INLINE_HEADER = "mandoline-inline"
 
 log = logging.getLogger(__package__)
 
@@ -93,7 +97,7 @@ class Hook(Generic[T]):
         if call.path() == ALARM_PATH:
             return Ring(key, entry, Reply(204, {MARK_HEADER: entry.mark or WRONG_MARK}))
         if call.method() == "PUT":
-            return self._import(key, b"".join(body.chunks), call.header(MARK_HEADER))
+            return self._import(key, b"".join(body.chunks), call.header(MARK_HEADER), call.header(INLINE_HEADER))
         eviction = json.loads(b"".join(body.chunks))
         busy = [key for key in eviction["keys"] if not self._unload(key, eviction["reason"])]
         return Reply(409, {}, to_json({"busy": busy})) if busy else Reply(204, {})
@@ -115,6 +119,39 @@ class Hook(Generic[T]):
             work = self._lifecycle.alarm(entry.value, scope)
             return work if isinstance(work, Awaitable) else None
 
+    def describe(self, key: str, entry: Entry[T], *, may_wait: bool) -> dict[str, str]:
+        """Returns the headers for a response that is complete. Without any, the gate sends a GET."""
+        versions = entry.versions
+        if not versions or not entry.lock.acquire(blocking=may_wait):
+            return {}
+        try:
+            if self._entries.find(key) is not entry or versions.was_busy or self._is_busy(entry):
+                return {}
+            return self._describe_state(entry, versions)
+        except Exception:  # noqa: BLE001 - The gate's GET meets the same error, and logs it.
+            return {}
+        finally:
+            entry.lock.release()
+
+    def _describe_state(self, entry: Entry[T], versions: Versions) -> dict[str, str]:
+        tag = self._tag(entry)
+        if tag is not None:
+            versions.observe(tag)
+            if versions.is_sent or versions.is_large:
+                return versions.header()
+        elif versions.is_large:
+            return {}
+
+        state = pack_state(self._lifecycle, entry.requests, entry.value)
+        alarm = self._alarm_text(entry)
+        versions.observe_packed(tag, state, alarm)
+        if versions.is_large:
+            return {} if tag is None else versions.header()
+        if versions.is_sent or not state:
+            return versions.header()
+        versions.is_sent = True
+        return versions.header() | {STATE_HEADER: b64encode(state).decode()} | ({ALARM_HEADER: alarm} if alarm else {})
+
     def _export(self, entry: Entry[T], known_tag: str | None) -> Reply:
         headers = self._headers(entry)
         is_busy = self._is_busy(entry)
@@ -124,14 +161,25 @@ class Hook(Generic[T]):
         if is_busy:
             # The gate may save a busy key, but does not move it or close its sockets.
             headers["mandoline-busy"] = "1"
-        if entry.mark and entry.value is not None and self._lifecycle.version:
-            headers["etag"] = f'"{entry.generation}-{quote(str(self._lifecycle.version(entry.value)))}"'
-            if headers["etag"] == known_tag:
-                return Reply(304, headers)
-        state = pack_state(self._lifecycle, entry.requests, entry.value)
-        return Reply(200 if state else 204, headers, state)
 
-    def _import(self, key: str, state: bytes, mark: str | None) -> Reply:
+        versions = entry.versions
+        tag = self._tag(entry) if entry.mark else None
+        if tag is not None and entry.value is not None:
+            # Responses carry states between two GETs, so a tag that comes back must not look unchanged. A number never
+            # does.
+            if versions:
+                versions.observe(tag)
+            headers["etag"] = f'"{versions.number if versions else quote(tag)}"'
+        is_known = known_tag is not None and known_tag == headers.get("etag")
+        state = b"" if is_known else pack_state(self._lifecycle, entry.requests, entry.value)
+        if versions:
+            if not is_known:
+                versions.observe_packed(tag, state, headers.get(ALARM_HEADER))
+            versions.is_sent, versions.was_busy = True, is_busy
+            headers |= versions.header()
+        return Reply(304, headers) if is_known else Reply(200 if state else 204, headers, state)
+
+    def _import(self, key: str, state: bytes, mark: str | None, inline_max_bytes: str | None) -> Reply:
         try:
             entry = Entry[T](mark) if mark and not state else Entry(mark, *unpack_state(self._lifecycle, state))
         except UnknownFormatError as error:
@@ -140,6 +188,10 @@ class Hook(Generic[T]):
         entry.is_imported = entry.value is not None
         # This calls `alarm_at`, whose error must leave the old entry in place.
         headers = self._headers(entry)
+        if mark and inline_max_bytes and re.fullmatch("[0-9]{1,9}", inline_max_bytes):
+            entry.versions = Versions(int(inline_max_bytes))
+            entry.versions.observe_packed(self._tag(entry), state, headers.get(ALARM_HEADER))
+            headers |= entry.versions.header()
         self._entries.install(key, entry)
         return Reply(204, headers)
 
@@ -162,12 +214,20 @@ class Hook(Generic[T]):
 
     def _headers(self, entry: Entry[T]) -> dict[str, str]:
         headers = {MARK_HEADER: entry.mark} if entry.mark else {}
-        # A server with alarms has to send this header for each key.
-        if self._lifecycle.alarm_at or self._lifecycle.remember_requests:
-            headers["mandoline-alarm"] = self._alarm_header(entry)
+        if alarm := self._alarm_text(entry):
+            headers[ALARM_HEADER] = alarm
         return headers
 
-    def _alarm_header(self, entry: Entry[T]) -> str:
+    def _tag(self, entry: Entry[T]) -> str | None:
+        """Returns a text that changes with each change of the state, or None for a value without a `version`."""
+        if entry.value is None:
+            return f"ids {entry.generation}" if entry.requests else "no state"
+        return f"{entry.generation}-{self._lifecycle.version(entry.value)}" if self._lifecycle.version else None
+
+    def _alarm_text(self, entry: Entry[T]) -> str | None:
+        """Returns None if the server has no alarms. One with alarms has to send this header for each key."""
+        if not self._lifecycle.alarm_at and not self._lifecycle.remember_requests:
+            return None
         # An imported value may name a time that only a version with `alarm_at` can read. The gate learns that this
         # is no such version from a key without a mark.
         if (entry.is_imported or not entry.mark) and not self._lifecycle.alarm_at:

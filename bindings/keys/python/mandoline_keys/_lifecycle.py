@@ -29,8 +29,8 @@ class Lifecycle(Generic[T]):
     unpack: Callable[[bytes, int], T]
     # Return True while work goes on without a request. The key does not move until then.
     is_busy: Callable[[T], bool] = lambda _: False
-    # Return something short that changes after each change of the value, such as a counter. A gate with a store asks
-    # for the value after each output, and `pack` is skipped if the version is the same.
+    # Return something short that changes after each change of the value, such as a counter. A gate with a store needs
+    # the value after each output, and `pack` is skipped if the version is the same.
     version: Callable[[T], str | int] | None = None
     # Returns when to call `alarm` for the value, as `time.time()` counts. The time must follow from what `pack`
     # writes, because it is saved and moves with those bytes.

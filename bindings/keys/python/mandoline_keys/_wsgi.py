@@ -11,6 +11,7 @@ from ._entries import WRONG_MARK, Entries, arrival_of
 from ._hook import MARK_HEADER, Body, Hook, Reply, failure, forbidden, is_for_hook, is_from_gate, refusal
 from ._lifecycle import T
 from ._request_log import RequestError
+from ._versions import RESERVED_HEADERS
 
 READ_BYTES = 64 * 1024
 
@@ -31,7 +32,7 @@ def wrap(app: WsgiApp, hook: Hook[T], entries: Entries[T]) -> WsgiApp:
             return app(environ, start_response)
 
         entry = entries.entry_of(call)
-        response = _Response(start_response, entry.mark or WRONG_MARK)
+        response = _Response(start_response, entry.mark or WRONG_MARK, RESERVED_HEADERS if entry.versions else ())
         try:
             with entry.lock:
                 body = response.run(app, environ)
@@ -40,6 +41,10 @@ def wrap(app: WsgiApp, hook: Hook[T], entries: Entries[T]) -> WsgiApp:
         if response.is_failure() and (refused := arrival_of(call).refusal):
             _close(body)
             return response.refuse(refused)
+        if entry.versions:
+            body, is_complete = response.look_ahead(body, environ)
+            if is_complete:
+                response.add_headers(hook.describe(call.key(), entry, may_wait=True))
         response.begin()
         return body
 
@@ -49,9 +54,10 @@ def wrap(app: WsgiApp, hook: Hook[T], entries: Entries[T]) -> WsgiApp:
 class _Response:
     """Adds the mark to the application's head, and holds that head back while a refusal may still replace it."""
 
-    def __init__(self, start_response: StartResponse, mark: str) -> None:
+    def __init__(self, start_response: StartResponse, mark: str, reserved_names: tuple[str, ...]) -> None:
         self._start_response = start_response
         self._mark = mark
+        self._reserved_names = reserved_names
         self._head: tuple[str, Headers] | None = None
         self._write: Write | None = None
 
@@ -59,6 +65,25 @@ class _Response:
         """Runs the application until it has a head. One that is a generator gets there only with its first chunk."""
         body = app(environ, self._start)
         return body if self._head else _StartedBody(body)
+
+    def look_ahead(self, body: Iterable[bytes], environ: Environ) -> tuple[Iterable[bytes], bool]:
+        """Returns the body to send, and whether all its bytes are made while the head is still here."""
+        if self._write or not self._head:
+            return body, False
+        # Django's responses have `streaming`.
+        if type(body) in (list, tuple) or getattr(body, "streaming", None) is False:
+            return body, True
+
+        # Flask hides even a plain text in an iterator, so see whether the first chunk is all. This delays nothing,
+        # because a WSGI server sends no head before that chunk. But the server must still recognise its own files.
+        if self._declared_length() is None or type(body) is environ.get("wsgi.file_wrapper"):
+            return body, False
+        started = body if isinstance(body, _StartedBody) else _StartedBody(body)
+        return started, not self._write and self._declared_length() == str(started.first_bytes)
+
+    def add_headers(self, headers: dict[str, str]) -> None:
+        if self._head:
+            self._head[1].extend(headers.items())
 
     def is_failure(self) -> bool:
         return self._head is not None and self._head[0].startswith("500") and not self._write
@@ -76,8 +101,15 @@ class _Response:
         self._write = self._write or self._start_response(*self._head)
         return self._write
 
+    def _declared_length(self) -> str | None:
+        status, headers = self._head or ("", [])
+        if status.startswith(("204", "304")):
+            return "0"
+        return next((value for name, value in headers if name.lower() == "content-length"), None)
+
     def _start(self, status: str, headers: Headers, exc_info: object = None) -> Write:
-        self._head = status, [*headers, (MARK_HEADER, self._mark)]
+        allowed = [(name, value) for name, value in headers if name.lower() not in self._reserved_names]
+        self._head = status, [*allowed, (MARK_HEADER, self._mark)]
         if self._write:
             return self._start_response(*self._head, exc_info)
         return lambda chunk: self.begin()(chunk)
@@ -90,7 +122,9 @@ class _StartedBody:
         self._body = body
         try:
             rest = iter(body)
-            self._chunks = chain(list(islice(rest, 1)), rest)
+            first = list(islice(rest, 1))
+            self.first_bytes = sum(map(len, first))
+            self._chunks = chain(first, rest)
         except BaseException:
             self.close()
             raise

@@ -4,8 +4,8 @@ import asyncio
 
 import mandoline_keys
 from fastapi import FastAPI, Request, WebSocket
-from fastapi.responses import PlainTextResponse, RedirectResponse
-from notes import Notes
+from fastapi.responses import PlainTextResponse, RedirectResponse, StreamingResponse
+from notes import FORGED, Notes
 
 
 async def hold(port: str) -> None:
@@ -28,6 +28,16 @@ app.add_middleware(notes.keys.middleware)
 @app.post("/redirect")
 async def redirect() -> RedirectResponse:
     return RedirectResponse("/get", 302)
+
+
+@app.post("/relay")
+async def relay() -> PlainTextResponse:
+    return PlainTextResponse("whole", headers=FORGED)
+
+
+@app.post("/stream")
+async def stream() -> StreamingResponse:
+    return StreamingResponse(["first ", "last"], headers=FORGED)
 
 
 @app.api_route("/{path:path}", methods=["POST", "PATCH"], response_class=PlainTextResponse)

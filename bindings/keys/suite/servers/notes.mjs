@@ -9,6 +9,8 @@ import { WebSocketServer } from "ws";
 /** @typedef {{ text: string }} Note */
 /** @typedef {import("node:http").IncomingMessage} Request */
 
+export const FORGED = { "Mandoline-Version": "999999", "Mandoline-State": "Zm9yZ2Vk", "Mandoline-Alarm": "1" };
+
 let packs = 0;
 
 /** @type {Partial<import("mandoline-keys").Lifecycle<Note>>} */
@@ -30,13 +32,14 @@ export const keys = new Keys({
   load: () => ({ text: "" }),
   pack({ text }) {
     packs++;
+    if (text === "unpackable") throw new Error("the note is unpackable");
     return text;
   },
   unpack(bytes, format) {
     if (bytes.toString() === "unreadable") throw new Error("the note is unreadable");
     return { text: format === 0 ? `${bytes.length} old bytes` : bytes.toString() };
   },
-  version: ({ text }) => text.length,
+  version: process.env.NO_VERSION ? undefined : ({ text }) => text.length,
   isEmpty: ({ text }) => text === "",
   isBusy: ({ text }) => text === "busy",
   ...(process.env.NO_ALARMS ? {} : alarms),
@@ -59,6 +62,9 @@ export async function act(request, action, body) {
       return (await keys.get(request)).text;
     case "set":
       if (!keys.remove(request)) throw new Error("the key has left");
+      (await keys.get(request)).text = body.toString();
+      return "";
+    case "edit":
       (await keys.get(request)).text = body.toString();
       return "";
     case "remove":

@@ -7,6 +7,8 @@ from datetime import timedelta
 
 from mandoline_keys import Keys, Request
 
+FORGED = {"Mandoline-Version": "999999", "Mandoline-State": "Zm9yZ2Vk", "Mandoline-Alarm": "1"}
+
 
 class Notes:
     def __init__(self, alarm: Callable[[str, Request], Awaitable[None] | None]) -> None:
@@ -17,7 +19,7 @@ class Notes:
             also_reads=[0],
             pack=self.pack,
             unpack=unpack,
-            version=len,
+            version=None if "NO_VERSION" in os.environ else len,
             is_busy=lambda note: note == "busy",
             alarm_at=alarm_at if has_alarms else None,
             alarm=alarm if has_alarms else None,
@@ -26,6 +28,8 @@ class Notes:
 
     def pack(self, note: str) -> bytes:
         self.packs += 1
+        if note == "unpackable":
+            raise ValueError("the note is unpackable")
         return note.encode()
 
     def ring(self, note: str, request: Request) -> None:
@@ -44,7 +48,7 @@ class Notes:
                 return str(self.packs)
             case "get":
                 return self.keys.get(request) or ""
-            case "set":
+            case "set" | "edit":
                 self.keys.set(request, body.decode())
             case "remove":
                 self.keys.remove(request)

@@ -5,7 +5,7 @@ import socket
 from flask import Flask, redirect, request
 from flask.typing import ResponseReturnValue
 from mandoline_keys import Request
-from notes import Notes
+from notes import FORGED, Notes
 
 
 def hold(port: str) -> None:
@@ -28,6 +28,10 @@ app = notes.keys.wsgi_middleware(flask)
 def act(path: str) -> ResponseReturnValue:
     if path == "redirect":
         return redirect("/get")
+    if path == "relay":
+        return "whole", FORGED
+    if path == "stream":
+        return iter(["first ", "last"]), FORGED
     if port := request.headers.get("hold"):
         hold(port)
     return notes.act(request, path.split("/")[0], request.get_data())
