@@ -1,6 +1,5 @@
-// The logic that both servers of the benchmark share. `POST /KEY?bytes=N` counts a visit, and gives a new profile
-// N bytes of notes. `GET /KEY` reads. Both answer with the number of visits.
-import { randomBytes } from "node:crypto";
+// The logic that all servers of the benchmark share. `POST /KEY` counts a visit, and `GET /KEY` reads. Both respond
+// with the number of visits. A key begins with a number, and its profile has that many KiB of notes.
 
 /** @typedef {{ visits: number, notes: string }} Profile */
 
@@ -9,10 +8,22 @@ export function decode(state) {
   return state ? JSON.parse(state) : { visits: 0, notes: "" };
 }
 
-/** @param {Profile} profile @param {URL} url */
-export function visit(profile, url) {
-  const bytes = Number(url.searchParams.get("bytes"));
-  // The notes are random, so that PostgreSQL cannot compress them away.
-  profile.notes ||= randomBytes(bytes).toString("base64").slice(0, bytes);
+/** @param {Profile} profile @param {string} key */
+export function visit(profile, key) {
+  profile.notes ||= Array.from({ length: Number.parseInt(key, 10) }, randomKib).join("");
   profile.visits++;
+}
+
+/**
+ * The client counts the acknowledged writes by their status.
+ * @param {{ method?: string }} request
+ */
+export function statusOf({ method }) {
+  return method === "POST" ? 201 : 200;
+}
+
+/** The notes are random, so that a database cannot compress them away. */
+function randomKib() {
+  // Spreading the bytes would take several times as long.
+  return btoa(Reflect.apply(String.fromCharCode, null, crypto.getRandomValues(new Uint8Array(768))));
 }

@@ -5,7 +5,7 @@
 // have collided, its writes lock the row in a transaction, which is cheapest for such a key.
 import { createServer } from "node:http";
 import pg from "pg";
-import { decode, visit } from "./profile.mjs";
+import { decode, statusOf, visit } from "./profile.mjs";
 
 const SELECT = { name: "select", text: "SELECT version, state FROM profiles WHERE key = $1" };
 const LOCK = { name: "lock", text: `${SELECT.text} FOR UPDATE` };
@@ -21,29 +21,29 @@ await pool.query("CREATE TABLE profiles (key text PRIMARY KEY, version integer, 
 const contended = new Set();
 
 createServer(async (request, response) => {
-  const url = new URL(request.url ?? "", "http://server");
-  const key = url.pathname.slice(1);
+  const key = (request.url ?? "").slice(1);
   const client = await pool.connect();
-  const profile = request.method === "POST" ? await write(client, key, url) : (await read(client, SELECT, key)).profile;
+  const profile = request.method === "POST" ? await write(client, key) : (await read(client, SELECT, key)).profile;
   client.release();
+  response.statusCode = statusOf(request);
   response.end(String(profile?.visits));
 }).listen(Number(process.argv[2]), "127.0.0.1");
 
-/** @param {pg.PoolClient} client @param {string} key @param {URL} url */
-async function write(client, key, url) {
-  const written = contended.has(key) ? undefined : await tryWrite(client, SELECT, key, url);
+/** @param {pg.PoolClient} client @param {string} key */
+async function write(client, key) {
+  const written = contended.has(key) ? undefined : await tryWrite(client, SELECT, key);
   if (written) return written;
   contended.add(key);
   await client.query("BEGIN");
-  const profile = await tryWrite(client, LOCK, key, url);
+  const profile = await tryWrite(client, LOCK, key);
   await client.query("COMMIT");
   return profile;
 }
 
-/** @param {pg.PoolClient} client @param {pg.QueryConfig} query @param {string} key @param {URL} url */
-async function tryWrite(client, query, key, url) {
+/** @param {pg.PoolClient} client @param {pg.QueryConfig} query @param {string} key */
+async function tryWrite(client, query, key) {
   const { version, profile } = await read(client, query, key);
-  visit(profile, url);
+  visit(profile, key);
   const values = [key, version, JSON.stringify(profile)];
   const { rowCount } = await client.query({ ...(version ? UPDATE : INSERT), values });
   return rowCount ? profile : undefined;

@@ -1,35 +1,24 @@
-// Keeps profiles in memory, behind a gate with `--store`. Keys that begin with `tagged` have an ETag.
+// Keeps profiles in memory by the npm package, behind a gate with `--store`: `node stored.mjs ADDRESS [unversioned]`.
+// ADDRESS is a port or the path of a Unix socket. With `unversioned`, the lifecycle has no `version`.
 import { createServer } from "node:http";
-import { json, text } from "node:stream/consumers";
-import { decode, visit } from "./profile.mjs";
+import { Keys, keyOf } from "../../../bindings/keys/node/src/index.js";
+import { decode, statusOf, visit } from "./profile.mjs";
 
-/** @type {Map<string, { profile: import("./profile.mjs").Profile, mark: string }>} */
-const entries = new Map();
+const [address, variant] = process.argv.slice(2);
+
+/** @type {Keys<import("./profile.mjs").Profile>} */
+const profiles = new Keys({
+  format: 1,
+  load: () => decode(""),
+  pack: (profile) => JSON.stringify(profile),
+  unpack: (bytes) => decode(bytes.toString()),
+  version: variant === "unversioned" ? undefined : (profile) => profile.visits,
+});
 
 createServer(async (request, response) => {
-  const url = new URL(request.url ?? "", "http://server");
-  if (url.pathname !== "/_keys") {
-    const { profile, mark } = entries.get(url.pathname.slice(1)) ?? { profile: decode(""), mark: "none" };
-    response.setHeader("mandoline-mark", mark);
-    if (request.method === "POST") visit(profile, url);
-    return response.end(String(profile.visits));
-  }
-
-  if (request.headers["mandoline-hook"] !== "1") return response.writeHead(403).end();
-  const key = url.searchParams.get("key") ?? "";
-  const entry = entries.get(key);
-  if (request.method === "PUT") {
-    const mark = String(request.headers["mandoline-mark"]);
-    entries.set(key, { profile: decode(await text(request)), mark });
-    response.setHeader("mandoline-mark", mark);
-  } else if (request.method === "POST") {
-    for (const key of /** @type {{ keys: string[] }} */ (await json(request)).keys) entries.delete(key);
-  } else if (entry) {
-    response.setHeader("mandoline-mark", entry.mark);
-    const tag = `"${entry.profile.visits}"`;
-    if (key.startsWith("tagged")) response.setHeader("etag", tag);
-    if (request.headers["if-none-match"] === tag) return response.writeHead(304).end();
-    if (entry.profile.visits) return response.end(JSON.stringify(entry.profile));
-  }
-  response.writeHead(204).end();
-}).listen(Number(process.env.PORT), process.env.HOST);
+  if (profiles.answerGate(request, response)) return;
+  const profile = await profiles.get(request);
+  if (request.method === "POST") visit(profile, keyOf(request));
+  response.statusCode = statusOf(request);
+  response.end(String(profile.visits));
+}).listen(Number(address) ? { port: Number(address), host: "127.0.0.1" } : { path: address });
