@@ -2,6 +2,7 @@
 
 import select
 import socket
+from collections.abc import Mapping
 from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPException
 from typing import NamedTuple
@@ -13,17 +14,22 @@ TIMEOUT_SECONDS = 120
 class Response(NamedTuple):
     status: int
     text: str
-    is_store_error: bool = False
+    # The names are in lower case.
+    headers: Mapping[str, str] = {}
+
+    @property
+    def is_store_error(self) -> bool:
+        return "mandoline-store-error" in self.headers
 
 
-def ask(port: int, method: str, path: str) -> Response:
+def ask(port: int, method: str, path: str, headers: Mapping[str, str] | None = None) -> Response:
     """The status is 0 if there is no whole response."""
     try:
         with closing(HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_SECONDS)) as connection:
-            connection.request(method, path)
+            connection.request(method, path, headers=headers or {})
             response = connection.getresponse()
             text = response.read().decode(errors="replace")
-            return Response(response.status, text, "mandoline-store-error" in response.headers)
+            return Response(response.status, text, {name.lower(): value for name, value in response.getheaders()})
     except (ConnectionError, HTTPException) as error:
         return Response(0, repr(error))
 
@@ -39,6 +45,7 @@ class Stream:
     def read_head(self, status: int) -> None:
         head = self.read_through("\r\n\r\n")
         assert head and head.startswith(f"HTTP/1.1 {status} ".encode()), head
+        self.head = head
 
     def read_through(self, text: str) -> bytes | None:
         """Returns all bytes up to the end of `text`, or None if the connection ends before."""

@@ -33,7 +33,7 @@ class History:
         self.sent[key].add(new)
         return new
 
-    def try_append(self, key: str, **query: int) -> Response:
+    def try_append(self, key: str, **query: int | str) -> Response:
         new = self.new_id(key)
         response = ask(self.service.port, "POST", f"/{quote(key, safe='')}?{urlencode({'id': new, **query})}")
         if response.status == 200:

@@ -173,5 +173,5 @@ def lists_server(name: str, *options: str) -> list[str]:
     return ["node", str(SERVERS / "lists.mjs"), name, *options]
 
 
-def gunicorn(*options: str, application: str = "wsgi_lists") -> list[str]:
-    return ["gunicorn", "--pythonpath", str(SERVERS), "-b", "127.0.0.1:{port}", *options, application]
+def gunicorn(*options: str, application: str = "wsgi_lists", address: str = "127.0.0.1:{port}") -> list[str]:
+    return ["gunicorn", "--pythonpath", str(SERVERS), "-b", address, *options, application]
