@@ -13,7 +13,7 @@ other_builds := released wheel
 with_test_programs := update history chart clients traces python packages
 background := simulator
 release_builds := carry install sweeps fuzz rules macos docs benches
-release_checks := hosts services session-apps library update-keyed released-manual week-stored store-history auction keys-install plans
+release_checks := hosts services session-apps library update-keyed released-manual week-stored week-backhaul store-history auction keys-install plans
 release_alone := kubelet gate-store-bench store-scale timings
 
 # The groups. GitHub has one job for each of the first four, whose steps share their builds.

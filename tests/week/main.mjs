@@ -15,6 +15,7 @@ import { storedApplications } from "./applications/stored.mjs";
 import { storedCounter } from "./applications/stored-counter.mjs";
 import { Postgres } from "./postgres.mjs";
 import { printHeading, printMisses, printMissingWrites, printOutcome } from "./report.mjs";
+import { Backhaul } from "./routers/backhaul.mjs";
 import { Mandoline } from "./routers/mandoline.mjs";
 import { Ring } from "./routers/ring.mjs";
 import { STEPS } from "./steps.mjs";
@@ -24,6 +25,7 @@ const APPLICATIONS = [chat, documents, rooms, counters];
 const USAGE = `usage: tests/week/run PROGRAM [OPTIONS]   tests a build of mandoline
        tests/week/run --ring [OPTIONS]    measures nginx's hash ring, and demands nothing
 
+  --backhaul              let the gates forward, behind nginx with round robin and no proxy; not with --examples
   --steps NAME,..         only these of: ${STEPS.map((it) => it.name).join(", ")}
   --applications NAME,..  only these of: ${APPLICATIONS.map((it) => it.name).join(", ")}
   --examples FOLDER       add the applications carts and grpc-carts from these built examples; not with --ring
@@ -36,6 +38,7 @@ const { values: options, positionals } = parseArgs({
   allowPositionals: true,
   options: {
     ring: { type: "boolean" },
+    backhaul: { type: "boolean" },
     steps: { type: "string" },
     applications: { type: "string" },
     examples: { type: "string" },
@@ -46,15 +49,19 @@ const { values: options, positionals } = parseArgs({
   },
 });
 if (options.help || positionals.length !== (options.ring ? 0 : 1)) exitWithUsage();
-if (options.ring && (options.examples || options.postgres)) exitWithUsage();
+if (options.ring && (options.examples || options.postgres || options.backhaul)) exitWithUsage();
+if (options.backhaul && options.examples) exitWithUsage();
 const examples = options.examples && resolve(options.examples);
 const linked = examples ? [...cartServices(examples), storedCounter(examples)] : [];
 const postgres = options.postgres ? new Postgres(resolve(options.postgres)) : undefined;
 const available = [...APPLICATIONS, ...linked, ...storedApplications].filter((it) => postgres || !it.isStored);
 const applications = choose(available, options.applications);
-const steps = choose(STEPS, options.steps).filter(({ needs }) => !needs || applications.some(needs));
 const units = resolve(options.units ?? fileURLToPath(new URL("../../deploy/systemd", import.meta.url)));
-const router = options.ring ? new Ring() : new Mandoline(resolve(positionals[0]), units, postgres?.url);
+const Cluster = options.backhaul ? Backhaul : Mandoline;
+const router = options.ring ? new Ring() : new Cluster(resolve(positionals[0]), units, postgres?.url);
+const steps = choose(STEPS, options.steps).filter(
+  ({ needs }) => !needs || applications.some((it) => needs(it, router)),
+);
 
 // The first process of a namespace gets only the signals that it handles.
 for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"]) process.on(signal, () => process.exit(1));

@@ -3,12 +3,13 @@
 // After each step the week demands that no request failed, no answer was cut and no write was lost,
 // except for the step's `victims`. A stop of all servers may also lose what is only in memory.
 // An application with Mandoline's store may lose no write in any step, not even a victim's.
+// With backhaul, a crash may also break requests for the keys of other gates, but lose none of their writes.
 
 import { rmSync, writeFileSync } from "node:fs";
 import { KEYS } from "./client.mjs";
 
 /**
- * @import { Application } from "./types.js"
+ * @import { Application, Router } from "./types.js"
  * @import { Week } from "./week.mjs"
  */
 
@@ -34,9 +35,10 @@ export const STEPS = [
   { name: "absence", run: freeze, check: checkNoLoss },
   { name: "bad-release", run: deployBadRelease, check: checkNoLoss },
   { name: "store-away", run: drainWithoutStore, check: (week) => week.router.checkAlarm(false) },
-  { name: "crash", run: crash, check: checkCrash },
-  { name: "proxy-stops", run: (week) => restartProxies(week, "SIGTERM"), needs: (it) => it.deletesEmptyRooms },
-  { name: "proxy-dies", run: (week) => restartProxies(week, "SIGKILL"), needs: (it) => it.deletesEmptyRooms },
+  { name: "crash", run: crash, check: checkCrash, breaksBackhaul: true },
+  { name: "gate-dies", run: killGates, needs: (_, router) => router.hasBackhaul, breaksBackhaul: true },
+  { name: "proxy-stops", run: (week) => restartProxies(week, "SIGTERM"), needs: reliesOnProxy },
+  { name: "proxy-dies", run: (week) => restartProxies(week, "SIGKILL"), needs: reliesOnProxy },
   { name: "stop-in-order", run: stopInOrder, stopsAllServers: true },
   // Without assigners a gate has only its lease, and must cut answers that take longer.
   { name: "stop-at-once", run: stopAtOnce, stopsAllServers: true, hasOnlyShortAnswers: true },
@@ -157,6 +159,28 @@ async function checkCrash(week) {
     if (!hasLost) throw new Error(`the audit saw no loss after the crash of ${name}`);
   }
   if (unprotected.length > 0) await week.router.checkAlarm(true);
+}
+
+/**
+ * The sockets that a gate forwards end with it, and their rooms at the other gates have to survive that.
+ * @param {Week} week
+ */
+function killGates(week) {
+  return week.forEachApplication(async (servers, application) => {
+    // The earlier steps have closed the sockets through the first two gates, so the last one forwards the most.
+    const server = servers[servers.length - 1];
+    week.addVictims(application, await week.router.crash(server, { withGate: true }));
+    await week.router.startServer(server);
+  });
+}
+
+/**
+ * Only Mandoline's proxy lets a gate tell the proxy's end from the departure of all players.
+ * @param {Application} application
+ * @param {Router} router
+ */
+function reliesOnProxy({ deletesEmptyRooms }, { hasBackhaul }) {
+  return deletesEmptyRooms && !hasBackhaul;
 }
 
 /**

@@ -42,6 +42,8 @@ export interface Server {
 
 /** Mandoline or a hash ring, with what its operator does. Each call returns when it is done. */
 export interface Router {
+  /** If set, it has no Mandoline proxy, and a request for any key may pass through any gate. */
+  hasBackhaul?: boolean;
   start(servers: Server[]): Promise<void>;
   stopInOrder(): Promise<void>;
   stopAtOnce(): Promise<void>;
@@ -51,8 +53,8 @@ export interface Router {
   reload(servers: Server[]): Promise<void>;
   drain(server: Server): Promise<void>;
   undrain(server: Server): Promise<void>;
-  /** Kills the server's own process, and returns the keys that it had. */
-  crash(server: Server): Promise<string[]>;
+  /** Kills the server's own process, or its gate with it, and returns the keys that it had. */
+  crash(server: Server, how?: { withGate?: boolean }): Promise<string[]>;
   /** Stops a server's task for a while, as on a host that hangs. Returns the keys that it had. */
   freeze(server: Server, seconds: number): Promise<string[]>;
   /** Deploys a version that fails, and ends with the one before. `revert` puts that one in place again. */
@@ -76,8 +78,10 @@ export interface Step {
   /** If set, no long answer is under way during the step. */
   hasOnlyShortAnswers?: boolean;
   stopsAllServers?: boolean;
+  /** If set, a gate ends without a drain, so the requests that it forwards to other gates may break. */
+  breaksBackhaul?: boolean;
   /** If set, the step is left out unless an application meets this condition. */
-  needs?(application: Application): boolean | undefined;
+  needs?(application: Application, router: Router): boolean | undefined;
   run(week: Week): Promise<void>;
   /** Further demands, when all clients are served again. */
   check?(week: Week): Promise<void>;

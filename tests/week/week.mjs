@@ -131,7 +131,9 @@ export class Week {
   #isMiss(step, { kind, client, isSilent }) {
     if (kind === "lost" && client.application.isStored) return true;
     const mustLose = kind === "lost" && step.stopsAllServers && client.application.isOnlyInMemory;
-    return isSilent || (["failed", "cut", "lost"].includes(kind) && !mustLose && !this.victims.has(client));
+    const mayBreak = kind !== "lost" && step.breaksBackhaul && this.router.hasBackhaul;
+    const isExcused = mustLose || mayBreak || this.victims.has(client);
+    return isSilent || (["failed", "cut", "lost"].includes(kind) && !isExcused);
   }
 }
 

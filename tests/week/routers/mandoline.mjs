@@ -1,6 +1,8 @@
 // Three assigners, a proxy and an exclusive job for each application, and a gate for each server
 // that does not link the library. Each process gets its addresses and the variables of its unit,
 // and no other setting, except for a low limit on carried or stored keys.
+//
+// `Backhaul` puts nginx in the proxy's place, by overriding the protected members.
 
 import { execFile } from "node:child_process";
 import { writeFileSync } from "node:fs";
@@ -28,6 +30,8 @@ const MAX_STORED_KEYS = 50;
 export class Mandoline {
   /** @type {string[]} */
   misses = [];
+  /** The signal by which a proxy's unit stops it. @protected @type {NodeJS.Signals} */
+  proxyStopSignal = "SIGTERM";
   /** @type {Process[]} */
   #assigners = [];
   /** @type {Map<Application, Process>} */
@@ -61,20 +65,21 @@ export class Mandoline {
     const isFirstStart = this.#assigners.length === 0;
     this.#assigners = NODES.map((port) => this.#spawnAssigner(port));
     if (isFirstStart) await Promise.all(applications.map((it) => this.#createJob(it)));
-    this.#proxies = new Map(applications.map((application) => [application, this.#spawnProxy(application)]));
+    this.#proxies = new Map(applications.map((application) => [application, this.spawnProxy(application)]));
     await Promise.all(servers.map((server) => this.startServer(server)));
-    for (const { name, port } of applications) await untilReady(`the proxy of ${name}`, port);
-    if (isFirstStart) this.#hashes = await hashKeys(applications[0].name);
+    for (const application of applications) await this.untilProxyIsReady(application);
+    if (isFirstStart) this.#hashes = await this.#hashKeys(applications[0].name);
   }
 
   /** The order of the units. */
   async stopInOrder() {
     await this.#stopAllTasks();
-    for (const group of [[...this.#proxies.values()], this.#assigners]) await this.#stop(group);
+    await this.#stopProxies();
+    await this.#stop(this.#assigners);
   }
 
   async stopAtOnce() {
-    await Promise.all([this.#stop([...this.#assigners, ...this.#proxies.values()]), this.#stopAllTasks()]);
+    await Promise.all([this.#stop(this.#assigners), this.#stopProxies(), this.#stopAllTasks()]);
   }
 
   /** @param {Server} server */
@@ -110,10 +115,10 @@ export class Mandoline {
     const words = [
       ...["agent", "--job", application.name, "--name", name, "--assigners", ASSIGNERS],
       ...["--gate", `127.0.0.1:${port}`, "--admin", `127.0.0.1:${port + PORT_OFFSET}`],
-      ...["--key", application.key.mandoline, ...hookOptions(application), "--"],
+      ...["--key", application.key.mandoline, ...this.gateOptions(application), "--"],
       ...application.command(port).map((word) => (word === String(port) ? "{port}" : word)),
     ];
-    const allVariables = { ...variables, ...this.#storeVariables(application) };
+    const allVariables = { ...variables, ...this.#storeVariables(application), ...this.credentials(application.name) };
     this.#tasks.set(server, this.#spawn("mandoline-gate@", name, words, allVariables));
     await untilReady(name, port);
   }
@@ -138,10 +143,13 @@ export class Mandoline {
     return this.#demand("task", "undrain", server.name);
   }
 
-  /** @param {Server} server */
-  async crash(server) {
+  /**
+   * @param {Server} server
+   * @param {{withGate?: boolean}} [how]
+   */
+  async crash(server, { withGate } = {}) {
     const before = await this.#keysOf(server);
-    if (server.application.isLinked) this.#task(server).signal("SIGKILL");
+    if (withGate || server.application.isLinked) this.#task(server).signal("SIGKILL");
     else this.#task(server).killChild();
     // A key may have arrived between the question and the crash.
     const after = await this.#keysOf(server);
@@ -181,8 +189,8 @@ export class Mandoline {
    */
   async restartProxy(application, signal) {
     await this.#proxies.get(application)?.stop(signal);
-    this.#proxies.set(application, this.#spawnProxy(application));
-    await untilReady(`the proxy of ${application.name}`, application.port);
+    this.#proxies.set(application, this.spawnProxy(application));
+    await this.untilProxyIsReady(application);
   }
 
   /** @param {Server} server */
@@ -217,6 +225,58 @@ export class Mandoline {
    */
   async deleteKey({ name }, key) {
     await this.#runOrThrow("store", "delete", name, key);
+  }
+
+  /** @protected @param {Application} application */
+  spawnProxy({ name, port, key }) {
+    const addresses = ["--listen", `127.0.0.1:${port}`, "--admin", `127.0.0.1:${port + PORT_OFFSET}`];
+    const words = ["proxy", "--job", name, "--key", key.mandoline, "--assigners", ASSIGNERS, ...addresses];
+    return this.#spawn("mandoline-proxy", `proxy-${name}`, words);
+  }
+
+  /** @protected @param {Application} application */
+  async untilProxyIsReady({ name, port }) {
+    await untilReady(`the proxy of ${name}`, port);
+  }
+
+  /** @protected @param {Application} application */
+  gateOptions({ isOnlyInMemory, isStored }) {
+    if (isStored) return ["--hook", "/_keys", "--max-keys", String(MAX_STORED_KEYS)];
+    if (isOnlyInMemory) return ["--hook", "/_keys", "--carry", "--max-keys", String(MAX_KEYS)];
+    return ["--hook", "/_unload", "--state", "own"];
+  }
+
+  /**
+   * Returns the variables by which a caller proves its name. On loopback it needs none.
+   * @protected
+   * @param {string} _caller `nodes`, `operators`, or the name of a job for its gates
+   * @returns {Record<string, string>}
+   */
+  credentials(_caller) {
+    return {};
+  }
+
+  /**
+   * Returns the JSON of a GET at an assigner.
+   * @protected
+   * @param {string} target a URL without its scheme
+   * @returns {Promise<unknown>}
+   */
+  async askAssigner(target) {
+    return (await fetch(`http://${target}`)).json();
+  }
+
+  /** Asks for one key after another, so that no burst delays the leader. @param {string} job */
+  async #hashKeys(job) {
+    const hashes = new Map();
+    for (const key of KEYS) {
+      const hash = await until(`an owner of ${key}`, async () => {
+        const owner = await this.askAssigner(`127.0.0.1:${NODES[0]}/api/v1/jobs/${job}/owner?key=${key}`);
+        return /** @type {{slice_key?: string}} */ (owner).slice_key;
+      });
+      hashes.set(key, hash);
+    }
+    return hashes;
   }
 
   /**
@@ -266,14 +326,8 @@ export class Mandoline {
   #spawnAssigner(port) {
     const name = `assigner-${port}`;
     const addresses = ["--listen", `127.0.0.1:${port}`, "--peer-listen", `127.0.0.1:${port + 1}`, "--peers", PEERS];
-    return prioritise(this.#spawn("mandoline-assigner", name, ["assigner", "--data-dir", name, ...addresses]));
-  }
-
-  /** @param {Application} application */
-  #spawnProxy({ name, port, key }) {
-    const addresses = ["--listen", `127.0.0.1:${port}`, "--admin", `127.0.0.1:${port + PORT_OFFSET}`];
-    const words = ["proxy", "--job", name, "--key", key.mandoline, "--assigners", ASSIGNERS, ...addresses];
-    return this.#spawn("mandoline-proxy", `proxy-${name}`, words);
+    const words = ["assigner", "--data-dir", name, ...addresses];
+    return prioritise(this.#spawn("mandoline-assigner", name, words, this.credentials("nodes")));
   }
 
   /**
@@ -308,11 +362,18 @@ export class Mandoline {
     }
   }
 
-  /** @param {Process[]} processes */
-  async #stop(processes) {
-    const codes = await Promise.all(processes.map((it) => it.stop()));
+  #stopProxies() {
+    return this.#stop([...this.#proxies.values()], this.proxyStopSignal);
+  }
+
+  /**
+   * @param {Process[]} processes
+   * @param {NodeJS.Signals} signal
+   */
+  async #stop(processes, signal = "SIGTERM") {
+    const codes = await Promise.all(processes.map((it) => it.stop(signal)));
     for (const [index, code] of codes.entries()) {
-      if (code !== 0) this.misses.push(`${processes[index].name} ended with ${code} after SIGTERM`);
+      if (code !== 0) this.misses.push(`${processes[index].name} ended with ${code} after ${signal}`);
     }
   }
 
@@ -335,18 +396,11 @@ export class Mandoline {
    */
   #command(...words) {
     const store = words[0] === "store" ? { MANDOLINE_STORE: this.#storeUrl } : {};
-    const env = { ...ENVIRONMENT, MANDOLINE_ASSIGNERS: ASSIGNERS, ...store };
+    const env = { ...ENVIRONMENT, MANDOLINE_ASSIGNERS: ASSIGNERS, ...store, ...this.credentials("operators") };
     return new Promise((resolve) => {
       execFile(this.#program, words, { env }, (error, output) => resolve({ error, output }));
     });
   }
-}
-
-/** @param {Application} application */
-function hookOptions({ isOnlyInMemory, isStored }) {
-  if (isStored) return ["--hook", "/_keys", "--max-keys", String(MAX_STORED_KEYS)];
-  if (isOnlyInMemory) return ["--hook", "/_keys", "--carry", "--max-keys", String(MAX_KEYS)];
-  return ["--hook", "/_unload", "--state", "own"];
 }
 
 /**
@@ -355,17 +409,4 @@ function hookOptions({ isOnlyInMemory, isStored }) {
  */
 function untilReady(name, port) {
   return until(`${name} to be ready`, async () => (await fetch(`http://127.0.0.1:${port + PORT_OFFSET}/readyz`)).ok);
-}
-
-/** Asks for one key after another, so that no burst delays the leader. @param {string} job */
-async function hashKeys(job) {
-  const hashes = new Map();
-  for (const key of KEYS) {
-    const hash = await until(`an owner of ${key}`, async () => {
-      const response = await fetch(`http://127.0.0.1:${NODES[0]}/api/v1/jobs/${job}/owner?key=${key}`);
-      return response.ok ? /** @type {{slice_key: string}} */ (await response.json()).slice_key : undefined;
-    });
-    hashes.set(key, hash);
-  }
-  return hashes;
 }
