@@ -24,6 +24,7 @@
 //! `key_engine` in `router-lib`.
 
 mod conditions;
+mod versions;
 mod stored_key;
 mod entry;
 mod saving;
@@ -65,6 +66,7 @@ pub use crate::owner::key_table::stored_key::{
     StateDigest, StepResult, StoreLane, StoreStep, Ticket, UnflushedCopy,
 };
 pub use crate::owner::key_table::unloading::UnloadCall;
+pub use crate::owner::key_table::versions::StateVersion;
 pub use crate::owner::named_key::NamedKey;
 
 /// How long an abandoned handler may run on: as long as a move waits for a request by default.

@@ -9,7 +9,7 @@
 //!
 //! A gate cannot see the changes of its server. So it takes each piece of output for a change, and
 //! because a timer may change a key without output, it also exports the key some times afterwards,
-//! and when the key is about to leave.
+//! and when the key is about to leave. `versions` spares it most exports after a response.
 //!
 //! `stored_key` has the steps of one key. This file says when they may run, and in which order the
 //! keys get their turn.
@@ -25,6 +25,7 @@ use crate::owner::key_table::stored_key::{
     ChainOutcome, StateDigest, StepQueue, StepResult, StoreLane, StoreStep, StoredKey, Ticket,
     UnflushedCopy,
 };
+use crate::owner::key_table::versions::StateVersion;
 use crate::owner::key_table::{KeyTable, StateHome};
 use crate::owner::named_key::NamedKey;
 use crate::owner::stamp::Stamp;
@@ -94,6 +95,37 @@ impl<S: Clone> KeyTable<S> {
             entry.valid_copy_mut().map(|it| it.note_change(self.has_hidden_changes)).ok_or(CopyVoid)
         })?;
         Ok(self.ticket(key)?.expect("the change is not saved yet"))
+    }
+
+    /// Takes the place of [`Self::note_change`] for a response that shows at most this version of
+    /// the state. Returns `None` if that is saved.
+    pub fn note_version(
+        &mut self,
+        key: &NamedKey,
+        version: StateVersion,
+    ) -> Result<Option<Ticket>, CopyVoid> {
+        let entry = self.keys.get_mut(key).ok_or(CopyVoid)?;
+        let ticket = self.index.change(key, entry, |entry| {
+            entry.valid_copy_mut().map(|it| it.note_version(version)).ok_or(CopyVoid)
+        })?;
+        if ticket.is_some() {
+            self.store_queues.add_awaited(key, entry.stored_mut());
+        }
+        Ok(ticket)
+    }
+
+    /// Returns a version if a response's state with that version may stand for a key's running
+    /// export.
+    pub fn version_for_round(&self, key: &NamedKey) -> Option<StateVersion> {
+        self.valid_copy(key)?.version_for_round()
+    }
+
+    /// Records the version of the state that a key's running export has found. A driver that calls
+    /// [`Self::note_version`] has to call this before it ends each such step.
+    pub fn note_export(&mut self, key: &NamedKey, version: Option<StateVersion>) {
+        if let Some(stored) = self.keys.get_mut(key).and_then(KeyEntry::valid_copy_mut) {
+            stored.versions.note_export(version);
+        }
     }
 
     /// Returns the ticket for what a user reads now, or `None` if all of that is saved.

@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use crate::model::generation::Generation;
 use crate::model::time::Time;
+use crate::owner::key_table::versions::{StateVersion, Versions};
 use crate::owner::stamp::Stamp;
 
 /// The time from a key's last output to the first round that looks for a change by a timer. Most
@@ -136,6 +137,7 @@ pub(super) struct StoredKey {
     is_adopted: bool,
     changes: Demand,
     checks: Demand,
+    pub(super) versions: Versions,
     quiet_rounds: QuietRounds,
     /// Whether a flush was asked for, and no request came since.
     has_flush: bool,
@@ -173,6 +175,8 @@ struct Demand {
     asked: u64,
     begun: u64,
     met: u64,
+    /// The last demand that names no version, and so needs an export that begins after it.
+    unversioned: u64,
 }
 
 impl StoreLane {
@@ -194,6 +198,7 @@ impl StoredKey {
             is_adopted: false,
             changes: Demand::default(),
             checks: Demand::default(),
+            versions: Versions::default(),
             quiet_rounds: QuietRounds::Needless,
             has_flush: false,
             step: None,
@@ -237,6 +242,23 @@ impl StoredKey {
         if has_hidden_changes {
             self.quiet_rounds = QuietRounds::Used;
         }
+    }
+
+    /// Records a response with this version. Returns its ticket, unless that version is saved.
+    pub(super) fn note_version(&mut self, version: StateVersion) -> Option<Ticket> {
+        // Even a read may have started a timer.
+        self.has_flush = false;
+        self.quiet_rounds = QuietRounds::Used;
+        if self.versions.note_response(version) {
+            return None;
+        }
+        self.changes.ask_versioned();
+        self.ticket()
+    }
+
+    /// Returns the version of an offer that may take the place of the running round's export.
+    pub(super) fn version_for_round(&self) -> Option<StateVersion> {
+        self.versions.for_offer().filter(|_| !self.changes.needs_export())
     }
 
     /// Returns when [`Self::advance_quiet_rounds`] is due.
@@ -436,6 +458,7 @@ impl StoredKey {
 
         self.needs_claim = false;
         if differs {
+            self.versions.forget_saved();
             self.changes.ask();
         } else {
             self.is_adopted = false;
@@ -473,14 +496,23 @@ impl StoredKey {
         ChainOutcome::Done
     }
 
-    const fn end_round(&mut self) {
+    fn end_round(&mut self) {
         self.changes.meet();
+        // Responses that came during the round may show nothing newer than its state.
+        if self.versions.end_round() && !self.changes.needs_export() {
+            self.changes.meet_all();
+        }
         self.is_adopted = false;
     }
 }
 
 impl Demand {
     const fn ask(&mut self) {
+        self.asked += 1;
+        self.unversioned = self.asked;
+    }
+
+    const fn ask_versioned(&mut self) {
         self.asked += 1;
     }
 
@@ -490,6 +522,14 @@ impl Demand {
 
     const fn meet(&mut self) {
         self.met = self.begun;
+    }
+
+    const fn meet_all(&mut self) {
+        self.met = self.asked;
+    }
+
+    const fn needs_export(&self) -> bool {
+        self.met < self.unversioned
     }
 
     const fn is_open(&self) -> bool {

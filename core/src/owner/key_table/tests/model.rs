@@ -11,6 +11,7 @@ mod sockets;
 mod moves;
 mod rows;
 mod store;
+mod versions;
 mod ledger;
 mod expiry;
 
@@ -33,7 +34,7 @@ use crate::owner::key_table::tests::model::sockets::Socket;
 use crate::owner::key_table::tests::model::store::{StoreModel, StoreWork};
 use crate::owner::key_table::{
     Conditions, Export, KeyLimit, KeyRight, KeyTable, NamedKey, Pressure, StateDigest, StateHome,
-    UnloadCall,
+    StateVersion, UnloadCall,
 };
 
 pub(super) const KEYS: usize = 3;
@@ -85,6 +86,9 @@ pub(super) struct History {
     orders: [u64; KEYS],
     /// The orders that have come again after their effect.
     pub(super) repeats: u64,
+    /// The responses whose version was saved already, and the offers that rounds have taken.
+    pub(super) unheld: u64,
+    pub(super) taken_offers: u64,
     /// The alarms whose change is known to be saved.
     pub(super) rung: BTreeSet<(u64, u64)>,
 }
@@ -129,6 +133,10 @@ struct Application {
     has_abandoned_handler: [bool; KEYS],
     /// Whether it has forgotten the key's last import, and with that the gate's mark.
     lacks_mark: [bool; KEYS],
+    /// The changes of each key since its import, which are the version of its state.
+    changes: [u64; KEYS],
+    /// The state that the last response for each key has brought along.
+    offers: [Option<(StateVersion, Version)>; KEYS],
 }
 
 enum Work {
@@ -410,6 +418,7 @@ impl Application {
     fn put(&mut self, key: usize, state: Version) {
         self.memory.insert(key, state);
         self.last_held[key] = state;
+        self.changes[key] += 1;
     }
 }
 

@@ -38,9 +38,11 @@ fn state_that_ends_with_a_session_is_reported_and_never_comes_back() {
 #[test]
 fn with_a_store_no_fault_loses_a_write_that_a_caller_has_seen() {
     // The model itself compares each read and each row with the writes.
-    check(StateHome::Store, Faults::LostSessions, |history| {
+    let histories = check(StateHome::Store, Faults::LostSessions, |history| {
         assert_eq!(history.reported.first(), None, "a saved key is reported as lost");
     });
+    check_is_common("responses have shown a saved version", &histories, |it| it.unheld);
+    check_is_common("rounds have taken an offer", &histories, |it| it.taken_offers);
 }
 
 #[test]
@@ -63,9 +65,10 @@ fn with_a_store_alarms_and_orders_take_effect_once_and_only_old_state_expires() 
     check_is_common("orders were repeated", &histories, |it| it.repeats);
 }
 
-fn check(home: StateHome, faults: Faults, judge: fn(&History)) {
+fn check(home: StateHome, faults: Faults, judge: fn(&History)) -> Vec<History> {
     let histories = check_worlds(|seed| world(seed, home, faults), judge);
     check_is_common("keys have moved with their state", &histories, |it| it.arrivals);
+    histories
 }
 
 fn check_worlds(new: impl Fn(u64) -> World + RefUnwindSafe, judge: fn(&History)) -> Vec<History> {

@@ -62,7 +62,7 @@ impl World {
         }
         self.history.repeats += u64::from(is_repeat);
         if self.database().is_gate {
-            return StoreWork::Unread { key, token, seen };
+            return self.respond_to_gate(me, key, token, seen);
         }
         StoreWork::Response { key, token, seen, ticket: self.ticket(me, key, seen != found) }
     }

@@ -27,8 +27,8 @@ use crate::model::generation::Generation;
 use crate::model::wall_time::WallTime;
 use crate::owner::key_table::entry::KeyState;
 use crate::owner::key_table::{
-    Export, FlushStatus, KeyRight, NamedKey, StateDigest, StepResult, StoreLane, StoreStep, Ticket,
-    UnflushedCopy,
+    Export, FlushStatus, KeyRight, NamedKey, StateDigest, StateVersion, StepResult, StoreLane,
+    StoreStep, Ticket, UnflushedCopy,
 };
 use crate::owner::row_layout::{RowContent, SaveVerdict};
 use crate::owner::stamp::Stamp;
@@ -76,6 +76,9 @@ pub(super) struct Statement {
     key: usize,
     step: StoreStep,
     write: Version,
+    /// The version of an export's write, which a server may leave out.
+    version: StateVersion,
+    is_version_missing: bool,
     /// Whether an export has found the mark missing.
     lacks_mark: bool,
     /// Whether a save has found that the row lacks its base.
@@ -91,6 +94,7 @@ pub(super) enum StoreWork {
         key: usize,
         token: Generation,
         seen: Version,
+        version: Option<StateVersion>,
     },
     /// A response that shows a write, and is held until its ticket is saved.
     Response {
@@ -252,7 +256,7 @@ impl World {
             let value = self.below(4) as u8;
             let is_read = value == WRONG && !lacks_mark;
             let seen = if is_read { found } else { self.write_value(me, key, value) };
-            return Some(StoreWork::Unread { key, token, seen });
+            return Some(self.respond_to_gate(me, key, token, seen));
         }
         if self.below(3) == 0 {
             let ticket = self.tasks[me].table.ticket(&named(key)).unwrap();
@@ -302,10 +306,10 @@ impl World {
         let (key, token, seen, ticket) = match work {
             StoreWork::Step(statement) => return self.finish_step(me, statement),
             StoreWork::Snapshot(key) => return self.continue_snapshot(me, key),
-            StoreWork::Unread { key, token, seen } => {
-                let ticket = self.tasks[me].table.note_change(&named(key)).ok();
+            StoreWork::Unread { key, token, seen, version } => {
+                let ticket = self.read_response(me, key, seen, version).ok();
                 let response =
-                    ticket.map(|it| StoreWork::Response { key, token, seen, ticket: Some(it) });
+                    ticket.map(|ticket| StoreWork::Response { key, token, seen, ticket });
                 return self.go_on(me, key, response.map(Work::Store));
             }
             StoreWork::Response { key, token, seen, ticket } => (key, token, seen, ticket),
@@ -328,14 +332,18 @@ impl World {
             StoreStep::Claim(_) | StoreStep::Save(_) => return self.send_batch(me, statement),
             _ if self.fails(8) => StepResult::Failed,
             StoreStep::Import => {
-                self.tasks[me].application.put(key, statement.write);
-                self.tasks[me].application.lacks_mark[key] = false;
+                self.tasks[me].application.begin_copy(key, statement.write);
                 StepResult::Imported
             }
             StoreStep::Export(_) => {
                 // The application answers at any time between the call and its result.
                 if self.below(2) == 0 {
                     self.tasks[me].export_into(&mut statement);
+                }
+                if let Some((version, write)) = self.take_offer(me, key) {
+                    statement = Statement { write, version, lacks_mark: false, ..statement };
+                } else if self.fails(4) {
+                    statement.is_version_missing = true;
                 }
                 match statement.lacks_mark {
                     true => StepResult::Refused,
@@ -410,8 +418,14 @@ impl World {
     fn end_step(&mut self, me: usize, statement: Statement, result: StepResult) {
         let key = named(statement.key);
         let alarm = self.database().ledger(statement.write).alarm_time();
-        let Task { schedule, ages, .. } = &mut self.tasks[me];
+        let Task { table, schedule, ages, .. } = &mut self.tasks[me];
         match (statement.step, result) {
+            (_, StepResult::Exported(_)) => {
+                table.note_export(
+                    &key,
+                    (!statement.is_version_missing).then_some(statement.version),
+                );
+            }
             (_, StepResult::Saved) => schedule.set(&key, alarm),
             (StoreStep::Save(_), StepResult::Failed) => schedule.expect_late_saves(ages.date),
             _ => {}
@@ -504,7 +518,15 @@ impl World {
 
 impl Statement {
     const fn new(key: usize, step: StoreStep) -> Self {
-        Self { key, step, write: 0, lacks_mark: false, lacks_base: false }
+        Self {
+            key,
+            step,
+            write: 0,
+            version: StateVersion(0),
+            is_version_missing: false,
+            lacks_mark: false,
+            lacks_base: false,
+        }
     }
 }
 
@@ -524,6 +546,7 @@ impl Task {
 
     fn export_into(&self, statement: &mut Statement) {
         statement.write = self.in_memory(statement.key);
+        statement.version = self.application.version(statement.key);
         statement.lacks_mark = self.application.lacks_mark[statement.key];
     }
 
@@ -552,8 +575,7 @@ impl StoreModel {
 
     pub(super) fn import(&self, task: &mut Task, key: usize, index: Version, token: Generation) {
         let ExportedState { write, version, is_unflushed } = self.exported[index as usize];
-        task.application.put(key, write);
-        task.application.lacks_mark[key] = false;
+        task.application.begin_copy(key, write);
         task.table.note_carried(&named(key), token, Some(version), self.digest(write));
         if is_unflushed {
             task.table.check_row(&named(key));
