@@ -134,12 +134,12 @@ impl LoadTable {
         // Both collections have one entry for each task that has reported, in the same order.
         for ((session, lookups), reports) in lookups.iter().zip(self.reports.values()) {
             let scale = self.corrections.other_units.get(&session);
-            for &ReplicaLookup { index, slice, since } in lookups {
-                let Some(mut measurement) = mean_load(reports, since, slice) else { continue };
+            for (lookup, mean) in lookups.iter().zip(mean_loads(reports, lookups)) {
+                let Some(mut measurement) = mean else { continue };
                 if let Some(scale) = scale {
                     measurement.load = scale.apply(measurement.load);
                 }
-                served[index] = Some(measurement);
+                served[lookup.index] = Some(measurement);
             }
         }
         served
@@ -246,23 +246,31 @@ impl LoadTable {
     }
 }
 
-/// Returns the mean load of a slice in the reports that began at generation `since` or later. An
-/// earlier report includes time in which the task did not have the slice, so its load would be too
-/// low.
-fn mean_load(reports: &VecDeque<Report>, since: Generation, slice: Slice) -> Option<Measurement> {
-    let mut span = 0;
-    let mut area = 0;
-    for report in reports.iter().filter(|report| report.generation >= since) {
-        if let Some(load) = report.load_of(slice) {
-            let millis = report.window.as_millis();
-            span += millis;
-            area += u128::from(load.milli()) * millis;
+/// Returns the mean load of each of a task's slices, which are in rising order. Only the reports
+/// count that began at its generation `since` or later. An earlier report includes time in which
+/// the task did not have the slice, so its load would be too low.
+fn mean_loads(
+    reports: &VecDeque<Report>,
+    lookups: &[ReplicaLookup],
+) -> impl Iterator<Item = Option<Measurement>> {
+    let mut sums = vec![(0, 0); lookups.len()];
+    for report in reports {
+        let (millis, mut load_of) = (report.window.as_millis(), report.load_cursor());
+        for (lookup, (span, area)) in lookups.iter().zip(&mut sums) {
+            if report.generation >= lookup.since
+                && let Some(load) = load_of(lookup.slice)
+            {
+                *span += millis;
+                *area += u128::from(load.milli()) * millis;
+            }
         }
     }
 
-    let load = Load::from_milli(u64::try_from(area.checked_div(span)?).unwrap_or(u64::MAX));
-    let window = Duration::from_millis(u64::try_from(span).unwrap_or(u64::MAX));
-    Some(Measurement { window, load })
+    sums.into_iter().map(|(span, area): (u128, u128)| {
+        let load = Load::from_milli(u64::try_from(area.checked_div(span)?).unwrap_or(u64::MAX));
+        let window = Duration::from_millis(u64::try_from(span).unwrap_or(u64::MAX));
+        Some(Measurement { window, load })
+    })
 }
 
 /// Callers must exceed a task by this many standard deviations of counting noise to override it.

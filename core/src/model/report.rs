@@ -222,11 +222,20 @@ impl Report {
         around.map(|(_, load)| *load).reduce(Load::add)
     }
 
-    /// Estimates the load of `slice`. Returns `None` if the report does not cover all of it. If a
-    /// reported slice has been split since, its hot keys count where they lie, and the rest is
-    /// assumed to lie evenly.
-    pub fn load_of(&self, slice: Slice) -> Option<Load> {
-        let from = self.slices.partition_point(|(part, _)| part.last() < slice.first());
+    /// Returns a function that estimates the loads of slices, which have to come in rising order.
+    /// It returns `None` if the report does not cover all of a slice. If a reported slice has been
+    /// split since, its hot keys count where they lie, and the rest is assumed to lie evenly.
+    pub(crate) fn load_cursor(&self) -> impl FnMut(Slice) -> Option<Load> {
+        let mut from = 0;
+        move |slice| {
+            let is_before = |(part, _): &&(Slice, Load)| part.last() < slice.first();
+            from += self.slices[from..].iter().take_while(is_before).count();
+            self.load_from(from, slice)
+        }
+    }
+
+    /// `from` is the index of the first reported slice that does not end before `slice`.
+    fn load_from(&self, from: usize, slice: Slice) -> Option<Load> {
         let mut covered = 0;
         let mut load = Load::ZERO;
         for (part, measured) in &self.slices[from..] {
@@ -406,16 +415,16 @@ pub(crate) mod tests {
             (slice(0, 9), Load::from_milli(100)),
             (slice(10, 19), Load::from_milli(40)),
         ]);
-        assert_eq!(report.load_of(slice(5, 14)), Some(Load::from_milli(70)));
-        assert_eq!(report.load_of(slice(0, 19)), Some(Load::from_milli(140)));
-        assert_eq!(report.load_of(slice(15, 20)), None);
+        assert_eq!(report.load_cursor()(slice(5, 14)), Some(Load::from_milli(70)));
+        assert_eq!(report.load_cursor()(slice(0, 19)), Some(Load::from_milli(140)));
+        assert_eq!(report.load_cursor()(slice(15, 20)), None);
     }
 
     #[test]
     fn a_hot_key_weighs_on_the_part_that_it_lies_in() {
         let hot = vec![hot(5, 60), hot(17, 10)];
         let report = Report { hot, ..report(vec![(slice(0, 19), Load::from_milli(90))]) };
-        let load = |first, last| report.load_of(slice(first, last)).unwrap().milli();
+        let load = |first, last| report.load_cursor()(slice(first, last)).unwrap().milli();
         assert_eq!((load(0, 4), load(5, 5), load(6, 19), load(0, 19)), (5, 61, 24, 90));
     }
 
@@ -429,7 +438,7 @@ pub(crate) mod tests {
     fn a_hot_group_weighs_evenly_on_its_range() {
         let hot = vec![group(60), hot(GROUP + 1, 10)];
         let report = Report { hot, ..report(vec![(Slice::FULL, Load::from_milli(90))]) };
-        let load = |first, last| report.load_of(slice(first, last)).unwrap().milli();
+        let load = |first, last| report.load_cursor()(slice(first, last)).unwrap().milli();
         let middle = GROUP + (1 << 31);
         let parts = [load(0, GROUP - 1), load(GROUP, middle - 1), load(middle, u64::MAX)];
         assert_eq!(parts, [0, 40, 49]);
