@@ -32,6 +32,9 @@ pub(crate) trait BulkStatements: Sync {
     /// Returns a page of rows in the order of their keys, beginning at `first`.
     async fn heads_from(&self, job: &str, first: &[u8]) -> Result<Vec<RowHead>, Error>;
 
+    /// Returns only the last key of that page, and the number of its rows.
+    async fn page_end(&self, job: &str, first: &[u8]) -> Result<Option<(Vec<u8>, i64)>, Error>;
+
     /// Returns the rows from `first` to `last` in that order, each with its key.
     async fn rows_between(
         &self,
@@ -60,6 +63,15 @@ pub(crate) trait BulkStatements: Sync {
         stamp: Stamp,
         keys: [&[u8]; 2],
     ) -> Result<(), Error>;
+}
+
+/// Returns the statement of `page_end`, which is the same in both databases. It needs only the index.
+pub(crate) fn page_end_query() -> String {
+    format!(
+        "WITH page AS (
+            SELECT key FROM mandoline_state WHERE job = $1 AND key >= $2 ORDER BY key LIMIT {PAGE_ROWS}
+        ) SELECT key, (SELECT count(*) FROM page) FROM page ORDER BY key DESC LIMIT 1"
+    )
 }
 
 impl SavedKey {

@@ -80,12 +80,12 @@ impl LockedJob<'_> {
     /// Deletes the next rows, and returns their number. That is zero after the last.
     pub async fn drop_some(&mut self, stamp: Stamp) -> Result<usize, Error> {
         let (backend, job) = (&self.database.backend, self.job.as_str());
-        let heads = backend.heads_from(job, &self.first_kept).await?;
-        if let Some((last, ..)) = heads.last() {
-            backend.drop_rows(job, &self.lock, stamp, [&self.first_kept, last]).await?;
-            self.first_kept = [last, &[0][..]].concat();
-        }
-        Ok(heads.len())
+        let Some((last, rows)) = backend.page_end(job, &self.first_kept).await? else {
+            return Ok(0);
+        };
+        backend.drop_rows(job, &self.lock, stamp, [&self.first_kept, &last]).await?;
+        self.first_kept = [&last, &[0][..]].concat();
+        Ok(rows as usize)
     }
 
     /// Lets the tasks in, unless some of the changes may be missing.

@@ -3,7 +3,7 @@
 use mandoline_core::owner::stamp::Stamp;
 use tokio_postgres::types::Type;
 
-use crate::bulk_statements::{BulkStatements, PAGE_ROWS, RowHead, SavedKey};
+use crate::bulk_statements::{BulkStatements, PAGE_ROWS, RowHead, SavedKey, page_end_query};
 use crate::error::Error;
 use crate::postgres::batch_sql::{DURABLY, packed_columns};
 use crate::postgres::batches::read_packed;
@@ -27,6 +27,12 @@ impl BulkStatements for Postgres {
         let parameters: [Parameter<'_>; _] = [(&job, Type::TEXT), (&first, Type::BYTEA)];
         let rows = self.pool.query(SLOW_TIMEOUT, &query, &parameters).await?;
         rows.iter().map(|row| Ok((column(row, 0)?, column(row, 1)?, column(row, 2)?))).collect()
+    }
+
+    async fn page_end(&self, job: &str, first: &[u8]) -> Result<Option<(Vec<u8>, i64)>, Error> {
+        let parameters: [Parameter<'_>; _] = [(&job, Type::TEXT), (&first, Type::BYTEA)];
+        let rows = self.pool.query(SLOW_TIMEOUT, &page_end_query(), &parameters).await?;
+        rows.first().map(|row| Ok((column(row, 0)?, column(row, 1)?))).transpose()
     }
 
     async fn rows_between(

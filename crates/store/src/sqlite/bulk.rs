@@ -2,7 +2,7 @@
 
 use mandoline_core::owner::stamp::Stamp;
 
-use crate::bulk_statements::{BulkStatements, PAGE_ROWS, RowHead, SavedKey};
+use crate::bulk_statements::{BulkStatements, PAGE_ROWS, RowHead, SavedKey, page_end_query};
 use crate::error::Error;
 use crate::row_statement::PackedRow;
 use crate::sqlite::rows::{JobRows, read_packed};
@@ -24,6 +24,17 @@ impl BulkStatements for Sqlite {
             db.prepare(&query)?.query_map((job, first), |row| row.try_into())?.collect()
         });
         Ok(heads.await?)
+    }
+
+    async fn page_end(&self, job: &str, first: &[u8]) -> Result<Option<(Vec<u8>, i64)>, Error> {
+        let first = first.to_vec();
+        let end = self.with_rows(job, READ, move |JobRows { db, job, .. }| {
+            db.prepare(&page_end_query())?
+                .query_map((job, first), |row| row.try_into())?
+                .next()
+                .transpose()
+        });
+        Ok(end.await?)
     }
 
     async fn rows_between(
