@@ -230,6 +230,7 @@ fn main() -> ExitCode {
     if cfg!(target_feature = "crt-static") {
         mandoline_native::name_service::use_only_built_in();
     }
+    mandoline_proxy::free_memory::release_by(mandoline_native::allocator::release_free_memory);
     match start(read_arguments()) {
         Ok(code) => code,
         Err(failure) => {

@@ -10,6 +10,7 @@
 mod preferences;
 pub mod file_stamp;
 pub mod template;
+pub mod free_memory;
 pub mod output_counts;
 pub mod request_record;
 pub mod trace;

@@ -4,6 +4,16 @@
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// Gives the system the memory that this thread has freed, once it has been unused for a while. The
+/// allocator does that by itself only while the thread goes on allocating.
+pub fn release_free_memory() {
+    unsafe extern "C" {
+        fn mi_collect(force: bool);
+    }
+    // SAFETY: any thread may call this at any time, and it touches no memory that is in use.
+    unsafe { mi_collect(false) };
+}
+
 /// Rust's runtime allocates before `main`, so the loader has to make this call.
 #[cfg(target_os = "linux")]
 #[used]

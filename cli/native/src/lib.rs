@@ -1,4 +1,4 @@
 //! Settings of the C libraries in the binary. They need `unsafe`, which all other crates forbid.
 
-mod allocator;
+pub mod allocator;
 pub mod name_service;

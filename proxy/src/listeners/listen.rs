@@ -24,6 +24,7 @@ use tokio_util::task::TaskTracker;
 use tracing::{debug, warn};
 
 use crate::config::listener::ListenAddress;
+use crate::free_memory;
 use crate::hold::worker_queues::ReleaseSignal;
 use crate::listeners::connection::{OpenConnection, SharedListener, connection};
 use crate::messages::client_stream::{AcceptedClient, ClientListener};
@@ -38,6 +39,8 @@ const BACKLOG: i32 = 1024;
 /// The interval between checks for idle connections to tasks. A connection's idle time counts from
 /// the last check, so this is the precision of `timeouts.idle`, and has to be well below it.
 const SWEEP_EVERY: Duration = Duration::from_millis(250);
+/// The allocator keeps free memory for a second in any case.
+const RELEASE_EVERY: Duration = Duration::from_secs(1);
 
 /// Opens the sockets of all workers on one address. Linux distributes the clients of a port among
 /// its sockets, so each worker gets its own. On a Unix socket or another system they share one.
@@ -134,6 +137,8 @@ pub(crate) async fn run(
 
     let mut sweep = interval(SWEEP_EVERY);
     sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut release = interval(RELEASE_EVERY);
+    release.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // The listener to check first: the one after the last that accepted a client.
     let mut turn = 0;
     let mut backoff = AcceptBackoff::default();
@@ -142,6 +147,7 @@ pub(crate) async fn run(
             biased;
             () = stop.cancelled() => break,
             _ = sweep.tick() => worker.pool.sweep(Instant::now()),
+            _ = release.tick() => free_memory::release(),
             (index, accepted) = accept(&listeners, turn) => {
                 turn = index + 1;
                 match accepted {
