@@ -17,6 +17,7 @@ use mandoline_distributor::connect::Connector;
 use mandoline_plumbing::lock::lock;
 use mandoline_proto::task_labels::set_user_labels;
 use mandoline_upstream::health_check::HealthCheckSchedule;
+use mandoline_upstream::transport::Endpoint;
 use tracing::{error, warn};
 
 use crate::child::ServerEnd;
@@ -143,6 +144,11 @@ impl AgentContext {
             },
             ..Abilities::default()
         }
+    }
+
+    /// Returns where the agent reaches a server. The entry of a gate has the gate's own address.
+    pub(crate) fn server_of(&self, entry: &ServerEntry) -> Endpoint {
+        self.gate.as_ref().map_or_else(|| entry.address.clone().into(), |it| it.server().clone())
     }
 
     /// Returns a client for calls to the assigners.

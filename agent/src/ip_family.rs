@@ -60,7 +60,7 @@ impl FamilyChooser {
     async fn any_passes_check(&self, servers: &[SocketAddr]) -> bool {
         let addresses = servers.iter().filter_map(|server| server.to_string().parse().ok());
         let probe = |address: Address| {
-            Box::pin(async move { self.check.probe(&address, self.timeout).await })
+            Box::pin(async move { self.check.probe(&address.into(), self.timeout).await })
         };
         let probes: Vec<_> = addresses.map(probe).collect();
         !probes.is_empty() && select_ok(probes).await.is_ok()

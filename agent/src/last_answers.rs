@@ -20,7 +20,7 @@ pub(crate) async fn wait_for_last_requests(
     // Callers may send requests until they learn of the drain.
     sleep(LINGER).await;
     if let Some(gate) = &agent.gate {
-        gate.close_connections().await;
+        gate.close_connections(agent.info.grace).await;
     }
     if let Some((server, within)) = model_server {
         let answered = wait_for_responses(agent, &server, within);

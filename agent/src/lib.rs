@@ -15,6 +15,7 @@ mod kubernetes;
 mod server_list;
 mod child;
 mod server_port;
+mod server_socket;
 mod task_config;
 pub mod hook_target;
 pub mod state_policy;
@@ -72,7 +73,7 @@ pub async fn run(args: AgentArgs) -> Result<ExitCode, UserError> {
     }
     let (config, access) = args.load()?;
     let OpenServers { list, advertise, processes } =
-        OpenServers::open(&config.job, config.mode, &config.health, &access).await?;
+        OpenServers::open(&config.job, config.mode, &config.health, &config.assigners, &access)?;
 
     let agent = Arc::new(AgentContext {
         job: config.job,
@@ -158,7 +159,7 @@ async fn run_child(
         // Each proxied socket takes two file descriptors.
         descriptors::raise();
         tokio::select! {
-            failure = gate.setup().serve(listener) => failure,
+            failure = gate.setup().serve(listener, bound) => failure,
             never = serve_reloads(bound, task, agent.healthy_within, Arc::clone(&started)) => match never {},
         }
     };

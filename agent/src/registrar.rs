@@ -18,6 +18,7 @@ use mandoline_core::model::name::JobName;
 use mandoline_core::model::user_error::UserError;
 use mandoline_plumbing::log_throttle::LogThrottle;
 use mandoline_upstream::health_check::{CheckFailure, HealthCheckSchedule, HealthTracker};
+use mandoline_upstream::transport::Endpoint;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -69,6 +70,7 @@ pub(crate) async fn keep_registered(
 struct Registrar {
     agent: Arc<AgentContext>,
     entry: ServerEntry,
+    server: Endpoint,
     health: HealthTracker,
     /// Represents the server to the assigners while it is registered.
     slicelet: Option<Arc<Slicelet>>,
@@ -89,8 +91,8 @@ struct Registrar {
 
 impl Registrar {
     fn new(agent: Arc<AgentContext>, entry: ServerEntry) -> Self {
-        let watch =
-            |it: &StartedServer| PortWatch::new(it.tree, &entry.address, it.has_chosen_port);
+        let server = agent.server_of(&entry);
+        let watch = |it: &StartedServer| PortWatch::new(it.tree, &server, it.has_chosen_port);
         Self {
             health: HealthTracker::new(agent.health.thresholds),
             slicelet: None,
@@ -104,6 +106,7 @@ impl Registrar {
             last_response: None,
             agent,
             entry,
+            server,
         }
     }
 
@@ -112,7 +115,7 @@ impl Registrar {
     async fn check(&mut self, began: Instant) -> Result<Result<(), String>, UserError> {
         let HealthCheckSchedule { check, timeout, .. } = &self.agent.health;
         let timeout = *timeout;
-        let outcome = check.probe(&self.entry.address, timeout).await;
+        let outcome = check.probe(&self.server, timeout).await;
         self.note_response(!matches!(outcome, Err(CheckFailure::Unanswered(_))));
         Ok(match outcome {
             Ok(()) => match &self.agent.gate {
@@ -182,7 +185,7 @@ impl Registrar {
         outcome: Result<(), String>,
     ) -> Result<(), UserError> {
         let task = self.entry.name.clone();
-        let address = self.entry.address.clone();
+        let address = self.server.clone();
         let is_healthy = self.health.record(outcome.is_ok()) && !self.is_rejected();
         if let Some(gate) = &self.agent.gate {
             gate.note_check(began, outcome.is_ok(), !is_healthy);

@@ -20,7 +20,7 @@ use mandoline_upstream::session_cookie::SessionCookie;
 use serde::de::{Deserializer, Error as _};
 use serde::{Deserialize, Serialize};
 
-use crate::child::port::with_port;
+use crate::child::port::with_endpoint;
 use crate::command_words::CommandWords;
 use crate::gate::config::{
     LimitOptions, check_can_expire, check_finish_within, check_key, read_lifetime,
@@ -68,6 +68,7 @@ pub(crate) struct GateFields {
     pub(crate) session_cookie: Option<SessionCookie>,
     pub(crate) state: StateOptions,
     pub(crate) limits: LimitOptions,
+    pub(crate) idempotency_keys: bool,
 }
 
 /// The file, before its fields are checked against each other.
@@ -166,7 +167,7 @@ impl Service {
 
     /// Returns the command for a server at this address, with its port in place of `{port}`.
     pub fn command_at(&self, address: &Address) -> Vec<OsString> {
-        with_port(&self.command(), address)
+        with_endpoint(&self.command(), &address.clone().into())
     }
 
     /// Returns the program and its arguments.
@@ -202,6 +203,7 @@ impl Service {
             session_cookie: self.session_cookie.clone(),
             state: self.gate.state.clone(),
             limits: self.gate.limits,
+            idempotency_keys: self.idempotency_keys,
         }
     }
 

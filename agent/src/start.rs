@@ -10,18 +10,19 @@ use mandoline_core::model::name::{JobName, TaskName};
 use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::UserError;
 use mandoline_upstream::health_check::HealthCheckSchedule;
+use mandoline_upstream::transport::Endpoint;
 use rustix::process::Pid;
 
 use crate::child::directory::WorkingDirectory;
 use crate::child::find_process;
 use crate::config::{GatedServer, Mode, ServerCommand, ServerProcess, SingleServer};
 use crate::gate::Gate;
-use crate::gate::setup::GateSetup;
+use crate::gate::server_address::ServerAddress;
+use crate::gate::setup::{GateIdentity, GateSetup};
 use crate::local_address::address_of;
 use crate::managed_servers::FollowedList;
 use crate::server_entry::ServerEntry;
-use crate::server_list::{ServerList, ServerSource, ServerUrl, default_name};
-use crate::server_port::reserve_address;
+use crate::server_list::{ServerList, ServerSource, default_name};
 use crate::started_servers::{Launch, StartedServers};
 use crate::task_config::MIN_INTERVAL;
 
@@ -50,7 +51,7 @@ pub(crate) struct ExternalServers {
 
 /// A server that the agent is about to start.
 pub(crate) struct ChildServer {
-    pub(crate) address: Address,
+    pub(crate) address: Endpoint,
     /// Empty so far.
     pub(crate) started: Arc<StartedServers>,
     pub(crate) gate: Option<OpenGate>,
@@ -59,23 +60,25 @@ pub(crate) struct ChildServer {
 /// A gate before its first server starts.
 pub(crate) struct OpenGate {
     pub(crate) gate: Gate,
-    pub(crate) listener: TcpListener,
-    /// The listener's address.
+    /// `None` for a gate that forwards, which opens and closes its port by itself.
+    pub(crate) listener: Option<TcpListener>,
+    /// The address of the port.
     pub(crate) bound: SocketAddr,
     pub(crate) task: TaskName,
 }
 
 impl OpenServers {
-    pub(crate) async fn open(
+    pub(crate) fn open(
         job: &JobName,
         mode: Mode,
         health: &HealthCheckSchedule,
+        assigners: &[Address],
         access: &AccessConfig,
     ) -> Result<Self, UserError> {
         match mode {
             Mode::RegisterList { list, every } => Self::open_list(list, every, health),
             Mode::RegisterOne(server) => Self::open_one(server),
-            Mode::Gate(server) => Self::open_gate(job, *server, health, access).await,
+            Mode::Gate(server) => Self::open_gate(job, *server, health, assigners, access),
         }
     }
 
@@ -101,7 +104,7 @@ impl OpenServers {
         let processes = match process {
             ServerProcess::Child(command) => {
                 let started = Arc::new(StartedServers::new(launch(command)));
-                Processes::Child(ChildServer { address, started, gate: None })
+                Processes::Child(ChildServer { address: address.into(), started, gate: None })
             }
             ServerProcess::External { then_stop } => {
                 let then_stop = then_stop.map(find_process).transpose()?;
@@ -112,10 +115,11 @@ impl OpenServers {
     }
 
     /// Opens the gate's port. It becomes the task's address and its default name.
-    async fn open_gate(
+    fn open_gate(
         job: &JobName,
         GatedServer { gate: config, url, name, advertise, command }: GatedServer,
         health: &HealthCheckSchedule,
+        assigners: &[Address],
         access: &AccessConfig,
     ) -> Result<Self, UserError> {
         let listener = ports::bind(config.listen, "callers", "--gate")?;
@@ -123,17 +127,18 @@ impl OpenServers {
         let advertise = advertise.unwrap_or_else(|| address_of(bound));
         let task = name.map_or_else(|| default_name(&advertise), Ok)?;
         let launch = Launch { chooses_port: url.is_none(), ..launch(command) };
-        let url = match url {
-            Some(given) => given,
-            None => ServerUrl { address: reserve_address()?, grpc: false, tls: false },
-        };
+        let server =
+            url.map_or_else(|| ServerAddress::choose(&launch.command), |url| Ok(url.into()))?;
 
-        let address = url.address.clone();
-        let setup =
-            GateSetup::new(config, job.clone(), advertise.clone(), health.clone(), access.clone());
-        let gate = Gate::new(Arc::new(setup.await?), url, 0)?;
+        let address = server.endpoint.clone();
+        let identity =
+            GateIdentity { job: job.clone(), task: task.clone(), address: advertise.clone() };
+        let setup = GateSetup::new(config, identity, health.clone(), assigners, access.clone())?;
+        let gate = Gate::new(Arc::new(setup), server, 0)?;
+        // The listener of a gate that forwards must not exist before the gate can serve.
+        let listener = (!gate.setup().config.backhaul).then_some(listener);
         Ok(Self {
-            list: FollowedList::of_one(ServerEntry::new(task.clone(), address.clone())),
+            list: FollowedList::of_one(ServerEntry::new(task.clone(), advertise.clone())),
             advertise: Some(advertise),
             processes: Processes::Child(ChildServer {
                 address,
@@ -169,10 +174,10 @@ mod tests {
     use crate::args::tests::config;
     use crate::config::AgentConfig;
 
-    async fn open(line: &str) -> Result<OpenServers, String> {
-        let AgentConfig { job, mode, health, .. } = config(line)?;
+    fn open(line: &str) -> Result<OpenServers, String> {
+        let AgentConfig { job, mode, health, assigners, .. } = config(line)?;
         let access = AccessConfig::default();
-        let opened = OpenServers::open(&job, mode, &health, &access).await;
+        let opened = OpenServers::open(&job, mode, &health, &assigners, &access);
         opened.map_err(|error| error.to_string())
     }
 
@@ -202,22 +207,25 @@ mod tests {
             ("--gate 127.0.0.1:1 --key path:0 --host-header a/b -- x", "--host-header"),
             ("--gate 127.0.0.1:1 --key path:0 -- docker run x", "inside the container"),
             ("--gate 127.0.0.1:1 --key path:0 --carry -- x", "--carry needs a hook"),
+            ("--gate 127.0.0.1:1 --key path:0 --for 127.0.0.1:2 -- x {socket}", "leave out --for"),
+            ("--for a:1 -- x {socket}", "{socket} goes with --gate"),
+            ("--for a:1 --backhaul", "go with --gate"),
             ("--for a:1 --gate-tls required", "go with --gate"),
             ("--for a:1 --store", "go with --gate"),
             ("--for a:1 --hook /h", "--key and --hook go with --gate"),
         ] {
-            let error = open(&format!("--job kv {line}")).await.err().unwrap();
+            let error = open(&format!("--job kv {line}")).err().unwrap();
             assert!(error.contains(expected_error), "{line}: {error}");
         }
     }
 
     #[tokio::test]
     async fn a_task_without_a_name_has_that_of_its_address() {
-        let opened = open("--job kv --for http://127.0.0.1:9000").await.unwrap();
+        let opened = open("--job kv --for http://127.0.0.1:9000").unwrap();
         assert_eq!(opened.list.entries[0].name.as_str(), "127.0.0.1-9000");
         let long = format!("--job kv --for http://{}:1", "x".repeat(70));
-        assert!(open(&long).await.err().unwrap().contains("try: --name kv-0"));
-        let twice = open("--job kv --tasks a=b:1,a=b:2").await.err().unwrap();
+        assert!(open(&long).err().unwrap().contains("try: --name kv-0"));
+        let twice = open("--job kv --tasks a=b:1,a=b:2").err().unwrap();
         assert!(twice.contains("--tasks: a=b:2 has the name of a=b:1"), "{twice}");
     }
 }

@@ -15,9 +15,9 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::OptionFuture;
 use mandoline_cli_support::server_defaults::LINGER;
-use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::UserError;
 use mandoline_plumbing::lock::lock;
+use mandoline_upstream::transport::Endpoint;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -26,7 +26,7 @@ use tracing::info;
 use crate::child::Child;
 use crate::child::directory::WorkingDirectory;
 use crate::child::output::OutputTail;
-use crate::child::port::with_port;
+use crate::child::port::with_endpoint;
 use crate::context::{AgentContext, StartedServer};
 use crate::gate::Gate;
 use crate::gate::state::Standing;
@@ -93,13 +93,13 @@ impl StartedServers {
     pub(crate) async fn start<F: Future<Output = Result<(), UserError>> + Send + 'static>(
         self: &Arc<Self>,
         agent: Arc<AgentContext>,
-        address: Address,
+        endpoint: Endpoint,
         tail: Option<OutputTail>,
         register: impl FnOnce(CancellationToken) -> F,
     ) -> Result<Option<Arc<RunningServer>>, UserError> {
         let Launch { command, directory, chooses_port, stop_within } = &self.launch;
-        let listen = chooses_port.then_some(&address);
-        let command = with_port(command, &address);
+        let listen = endpoint.address().filter(|_| *chooses_port);
+        let command = with_endpoint(command, &endpoint);
         let is_tied = agent.gate.is_some();
         let child = Child::spawn(&command, directory, listen, is_tied, tail.as_ref()).await?;
         let Some(child) = child else { return Ok(None) };
@@ -119,11 +119,11 @@ impl StartedServers {
         self.list.send_modify(|list| list.push(Arc::clone(&server)));
 
         let registration = register(stop.clone());
-        let model_server = agent.finish_answers.map(|within| (address.clone(), within));
+        let model_server = endpoint.address().cloned().zip(agent.finish_answers);
         let supervisor = Supervisor {
             agent: Arc::clone(&agent),
             child,
-            server: address,
+            server: endpoint,
             signals,
             stop,
             stop_within: *stop_within,

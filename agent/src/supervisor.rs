@@ -5,9 +5,9 @@ use std::process::{ExitCode, ExitStatus};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::UserError;
-use tokio::net::TcpStream;
+use mandoline_upstream::dial::open_socket;
+use mandoline_upstream::transport::Endpoint;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -21,7 +21,7 @@ use crate::signals::AgentSignal;
 pub(crate) struct Supervisor {
     pub(crate) agent: Arc<AgentContext>,
     pub(crate) child: Child,
-    pub(crate) server: Address,
+    pub(crate) server: Endpoint,
     pub(crate) signals: mpsc::Receiver<AgentSignal>,
     /// Makes the task leave. The end of the server does that, too.
     pub(crate) stop: CancellationToken,
@@ -92,7 +92,7 @@ impl Supervisor {
         let has_served = !self.agent.serving().is_empty();
         let has_detached = may_have_detached
             && self.child.has_survivors().await
-            && (!has_served || TcpStream::connect(self.server.as_str()).await.is_ok());
+            && (!has_served || open_socket(&self.server).await.is_ok());
         match &self.agent.gate {
             Some(gate) => {
                 // Other tasks get the keys next, so no survivor may write their state any more.

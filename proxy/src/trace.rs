@@ -6,15 +6,15 @@
 //! spans and queue them for the exporter at their end. If the queue is full, the spans are dropped
 //! and counted, so no request waits.
 
-use std::fmt;
-use std::str;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 
-use http::header::{HeaderMap, HeaderName, HeaderValue};
+use http::header::HeaderMap;
 use mandoline_core::model::spec::Ratio;
 use mandoline_proto::external::otlp_traces::any_value::Value;
+use mandoline_upstream::trace_context::{SAMPLED, TRACESTATE, TraceContext};
+use mandoline_upstream::waits::Wait;
 use rand::{Rng, RngExt};
 use rand_xoshiro::SplitMix64;
 use tokio::sync::{mpsc, oneshot};
@@ -26,9 +26,6 @@ use crate::output_counts::{OutputCounts, OutputStats};
 /// that samples one per cent.
 const QUEUE_CAPACITY: usize = 4096;
 
-const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
-const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
-
 /// The tracing settings: the sampled share, and the queue to the exporter.
 #[derive(Clone)]
 pub struct TraceConfig {
@@ -37,72 +34,6 @@ pub struct TraceConfig {
     pub share: Ratio,
     /// The queue to the exporter.
     pub sink: SpanQueue,
-}
-
-/// The context of a span in a trace.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TraceContext {
-    /// The trace ID.
-    pub trace: u128,
-    /// The span ID.
-    pub span: u64,
-    /// The flags for a recorded trace and for a random trace ID. Other bits have no meaning yet and
-    /// are not forwarded.
-    pub flags: u8,
-}
-
-/// The flag of a recorded trace.
-const SAMPLED: u8 = 1;
-/// The flag of a random trace ID.
-const RANDOM: u8 = 2;
-
-impl TraceContext {
-    /// Reads the context from the headers. Returns `None` if it is missing or invalid.
-    pub(crate) fn of(headers: &HeaderMap) -> Option<Self> {
-        let mut lines = headers.get_all(&TRACEPARENT).iter();
-        let (Some(line), None) = (lines.next(), lines.next()) else { return None };
-        Self::read(line.as_bytes())
-    }
-
-    /// Parses `00-<trace>-<span>-<flags>`. Later versions may add more after another dash.
-    fn read(line: &[u8]) -> Option<Self> {
-        let (known, more) = line.split_at_checked(55)?;
-        let version = hex(&known[..2])?;
-        let is_whole =
-            if version == 0 { more.is_empty() } else { more.is_empty() || more[0] == b'-' };
-        let has_dashes = [known[2], known[35], known[52]].iter().all(|b| *b == b'-');
-        let trace = hex(&known[3..35])?;
-        let span = hex(&known[36..52])? as u64;
-        let flags = hex(&known[53..])? as u8 & (SAMPLED | RANDOM);
-        let is_valid = version != 0xff && is_whole && has_dashes && trace != 0 && span != 0;
-        is_valid.then_some(Self { trace, span, flags })
-    }
-
-    /// Writes the context to the headers.
-    pub(crate) fn put(self, headers: &mut HeaderMap) {
-        let line = HeaderValue::try_from(self.to_string());
-        headers.insert(TRACEPARENT, line.expect("the context is valid header text"));
-    }
-
-    const fn is_sampled(self) -> bool {
-        self.flags & SAMPLED != 0
-    }
-}
-
-fn hex(digits: &[u8]) -> Option<u128> {
-    // The specification does not allow upper case.
-    if !digits.iter().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f')) {
-        return None;
-    }
-    let text = str::from_utf8(digits).ok()?;
-    u128::from_str_radix(text, 16).ok()
-}
-
-/// Writes a value such as `00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01`.
-impl fmt::Display for TraceContext {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "00-{:032x}-{:016x}-{:02x}", self.trace, self.span, self.flags)
-    }
 }
 
 /// A span: an operation with a duration.
@@ -269,6 +200,18 @@ impl RequestTrace {
         TraceContext { span, ..self.request }
     }
 
+    /// Adds a span below the current attempt for each wait that its gate reports.
+    pub(crate) fn add_waits(&mut self, waits: impl Iterator<Item = Wait>, prng: &mut SplitMix64) {
+        let Some((attempt, began)) = self.attempt else { return };
+        // Any server can send the header, so only what fits into the attempt counts.
+        for wait in waits.filter(|wait| wait.after + wait.lasted <= began.elapsed()) {
+            let times = (self.wall(began) + wait.after, wait.lasted);
+            let name = wait.cause.as_str();
+            self.add_span(random_id(prng), name, SpanKind::Internal, times, Vec::new());
+            self.spans.last_mut().expect("it was just added").parent = Some(attempt);
+        }
+    }
+
     /// Ends the span of the current attempt.
     pub(crate) fn end_attempt(&mut self, attributes: Vec<(&'static str, Value)>) {
         let Some((span, began)) = self.attempt.take() else { return };
@@ -324,6 +267,8 @@ impl RequestTrace {
 
 #[cfg(test)]
 mod tests {
+    use http::HeaderValue;
+    use mandoline_upstream::trace_context::TRACEPARENT;
     use rand::SeedableRng;
 
     use super::*;
@@ -341,34 +286,6 @@ mod tests {
         headers.extend(lines.iter().map(line));
         headers.insert(TRACESTATE, HeaderValue::from_static("a=b"));
         headers
-    }
-
-    #[test]
-    fn a_context_is_read_strictly() {
-        let read = |line: &str| TraceContext::read(line.as_bytes());
-        assert_eq!(read(GOOD).unwrap().to_string(), GOOD);
-        let later = GOOD.replacen("00", "01", 1);
-        assert!(read(&later).is_some() && read(&format!("{later}-more")).is_some());
-        for (flags, passed) in [("ff", "03"), ("04", "00"), ("03", "03")] {
-            let flagged = read(&format!("{}{flags}", &GOOD[..53])).unwrap().to_string();
-            assert_eq!(&flagged[53..], passed, "{flags}");
-        }
-        for bad in [
-            "",
-            "00",
-            &GOOD.to_uppercase(),
-            &GOOD.replacen("00", "ff", 1),
-            &format!("{GOOD}-more"),
-            &format!("{later}more"),
-            &GOOD.replace('-', "_"),
-            &GOOD.replace("4bf92f3577b34da6a3ce929d0e0e4736", &"0".repeat(32)),
-            &GOOD.replace("00f067aa0ba902b7", &"0".repeat(16)),
-            &GOOD.replace("-01", "-0g"),
-            &GOOD[..54],
-        ] {
-            assert_eq!(read(bad), None, "{bad}");
-        }
-        assert_eq!(TraceContext::of(&headers(&[GOOD, GOOD])), None);
     }
 
     #[test]

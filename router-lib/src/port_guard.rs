@@ -48,6 +48,17 @@ struct JobAccess {
     replaced: CancellationToken,
 }
 
+/// Whether a caller may send what only a proxy or a task may, such as the name of a user.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CallerTrust {
+    /// It has the permission `proxy`, or serves the job.
+    Trusted,
+    /// It may only call the job.
+    Untrusted,
+    /// The assigners have no access file, or the port asks for no certificate.
+    Unknown,
+}
+
 /// An admitted caller.
 pub(crate) struct Admitted {
     /// `None`: it has shown the task's own token, or nothing is required.
@@ -98,19 +109,18 @@ impl PortGuard {
         &self,
         names: &[CertificateName],
         job: &JobName,
-    ) -> Result<(), Status> {
+    ) -> Result<CallerTrust, Status> {
         let access = self.access.load();
-        let may_call = |callers: &CallerList| {
-            callers.with_certificate(names).is_some_and(|it| it.allows(Need::Call(job.as_str())))
-        };
-        match &access.callers {
-            _ if !access.is_known => {
-                Err(Status::unavailable("no leader has named the callers yet"))
-            }
-            Some(callers) if !may_call(callers) => Err(Status::permission_denied(format!(
+        if !access.is_known {
+            return Err(Status::unavailable("no leader has named the callers yet"));
+        }
+        let Some(callers) = &access.callers else { return Ok(CallerTrust::Unknown) };
+        match callers.with_certificate(names) {
+            Some(caller) if caller.allows(Need::Serve(job.as_str())) => Ok(CallerTrust::Trusted),
+            Some(caller) if caller.allows(Need::Call(job.as_str())) => Ok(CallerTrust::Untrusted),
+            _ => Err(Status::permission_denied(format!(
                 "the certificate names no caller with the permission `call {job}`: add it to the access file of the assigners"
             ))),
-            _ => Ok(()),
         }
     }
 

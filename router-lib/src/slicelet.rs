@@ -43,7 +43,7 @@ use crate::owned_slices::OwnedSlices;
 use crate::owned_slices::view::{OwnershipView, before};
 use crate::port_guard::PortGuard;
 use crate::session::{TaskControl, is_refusal};
-use crate::slicelet::request_tls::{ForwardingTls, RequestPort};
+use crate::slicelet::request_tls::RequestPort;
 use crate::sockets::OpenSocket;
 use crate::spill::Utilisation;
 
@@ -68,6 +68,11 @@ pub use crate::slicelet::error::{NotReady, NotReadyWithin, StartError};
 pub use crate::slicelet::health::Health;
 pub use crate::slicelet::shutdown::Shutdown;
 pub use crate::slicelet::work::LeaseTime;
+#[doc(hidden)] // For the gate.
+pub use crate::{
+    port_guard::CallerTrust, slicelet::agent_hooks::CallerCheck,
+    slicelet::request_tls::ForwardingTls,
+};
 
 /// The wait of a registered task for its first slices before it counts as ready without any. The
 /// leader plans for an empty task at once.

@@ -2,6 +2,7 @@
 
 import gated_examples
 from guides import (
+    backhaul,
     deploy,
     hosts,
     kubernetes,
@@ -23,6 +24,7 @@ GUIDES = [
     readme,
     quick_start,
     servers,
+    backhaul,
     library,
     llm,
     proxy,

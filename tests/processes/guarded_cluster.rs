@@ -83,7 +83,7 @@ pub(crate) fn words<'a>(first: &[&'a str], more: &'a [String]) -> Vec<&'a str> {
     first.iter().copied().chain(more.iter().map(String::as_str)).collect()
 }
 
-/// Connects by TLS, with the certificate of a caller.
+/// Connects by TLS, with the certificate of a caller, or with that of the nodes for `node`.
 pub(crate) fn connect_by_tls(
     to: SocketAddr,
     caller: Option<&str>,
@@ -94,9 +94,12 @@ pub(crate) fn connect_by_tls(
     let config = match caller {
         None => config.with_no_client_auth(),
         Some(name) => {
-            let chain =
-                CertificateDer::from_pem_file(tls_file(&format!("caller-{name}.pem"))).unwrap();
-            let key = PrivateKeyDer::from_pem_file(tls_file("caller.key")).unwrap();
+            let (chain, key) = match name {
+                "node" => ("node.pem".to_owned(), "node.key"),
+                _ => (format!("caller-{name}.pem"), "caller.key"),
+            };
+            let chain = CertificateDer::from_pem_file(tls_file(&chain)).unwrap();
+            let key = PrivateKeyDer::from_pem_file(tls_file(key)).unwrap();
             config.with_client_auth_cert(vec![chain], key).unwrap()
         }
     };
@@ -108,8 +111,18 @@ pub(crate) fn connect_by_tls(
 
 /// Asks for a key by TLS. Returns the whole answer.
 fn ask_by_tls(gate: SocketAddr, caller: Option<&str>, key: &str) -> String {
+    ask_with_header(gate, caller, key, "connection: close")
+}
+
+/// Does the same with these header lines, which have to close the connection.
+pub(crate) fn ask_with_header(
+    gate: SocketAddr,
+    caller: Option<&str>,
+    key: &str,
+    lines: &str,
+) -> String {
     let mut stream = connect_by_tls(gate, caller);
-    write!(stream, "GET /{key} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").unwrap();
+    write!(stream, "GET /{key} HTTP/1.1\r\nhost: a\r\n{lines}\r\n\r\n").unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).unwrap();
     response

@@ -90,11 +90,11 @@ def a_server_takes_no_input_from_a_terminal() -> None:
     assert os.read(terminal, 99) == b"typed\n"
 
 
-def grpc_gate(job: Job, task: str, has_hook: bool) -> Process:
+def grpc_gate(job: Job, task: str, has_hook: bool, more: str = "") -> Process:
     port, hook = next(PORTS), next(PORTS)
     options = f"--key header:x-key --for grpc://127.0.0.1:{port} --health tcp --subscriptions test.Test/Watch"
     options += f" --hook http://127.0.0.1:{hook}/unload --state own" if has_hook else " --state rebuild"
-    gate = job.gate(task, f"{options} -- python3 grpc_server.py {{port}} {hook}")
+    gate = job.gate(task, f"{options}{more} -- python3 grpc_server.py {{port}} {hook}")
     gate.until_logged("Task is registered")
     return gate
 
@@ -137,6 +137,25 @@ def a_move_ends_subscriptions_of_grpc_at_once() -> None:
     assert echo(proxied) == b"hi"
     first.stop()
     second.kill()
+
+
+def a_gate_forwards_calls_and_subscriptions_of_grpc() -> None:
+    job = Job("grpc-backhaul")
+    owner = grpc_gate(job, "a", has_hook=True, more=" --backhaul")
+    mandoline("assignment pin grpc-backhaul key:ann a")
+    near = grpc_gate(job, "b", has_hook=True, more=" --backhaul")
+    job.until_spread(2)
+    channel = grpc.insecure_channel(f"127.0.0.1:{near.port}")
+    assert echo(channel) == b"hi"
+    stream = watch(channel)(b"first", metadata=KEY)
+    assert next(stream) == b"first"
+    owner.until_logged("call began")
+
+    # The stop does not wait for the subscription, and does not count it as a loss.
+    near.stop()
+    assert stream.code() == grpc.StatusCode.UNAVAILABLE
+    owner.until_logged("call was cancelled")
+    owner.kill()
 
 
 def grpc_has_its_mark_in_the_initial_metadata() -> None:
@@ -256,6 +275,7 @@ CASES: dict[str, Callable[[], None]] = {
     "dev": dev_stores_the_keys_at_its_end_and_leaves_nothing,
     "grpc": a_move_ends_subscriptions_of_grpc_at_once,
     "grpc-marks": grpc_has_its_mark_in_the_initial_metadata,
+    "grpc-backhaul": a_gate_forwards_calls_and_subscriptions_of_grpc,
     "keys-ts": partial(
         the_helper_file_marks_each_response,
         "keys-ts",

@@ -53,6 +53,15 @@ pub(super) struct GateArgs {
     /// this name, and so do callers without TLS settings for the job [default: the gate's address]
     #[arg(long, env = "MANDOLINE_GATE_TLS_NAME", requires = "gate_tls", value_name = "NAME")]
     gate_tls_name: Option<String>,
+    /// Forward a request for another server's key to that server's gate, so that any load balancer
+    /// can stand in front of the gates
+    ///
+    /// Give this option to all gates of the job. Such a gate opens its port only while its server
+    /// is registered, so that a load balancer tries another gate meanwhile. It accepts the headers
+    /// that name a user, such as `mandoline-subject`, only from callers whose certificate has the
+    /// permission `proxy`.
+    #[arg(long, env = "MANDOLINE_GATE_BACKHAUL")]
+    backhaul: bool,
     /// Where a request has its key, such as path:0, header:x-room or query:room
     ///
     /// Give the same value as to the proxy or the other callers. The key cannot be in the body, and
@@ -227,6 +236,8 @@ impl GateArgs {
             state,
             subscriptions: self.subscriptions.clone(),
             finishes_gets: self.finish_gets,
+            backhaul: self.backhaul,
+            trusts_request_ids: file.idempotency_keys,
         }))
     }
 
@@ -240,6 +251,8 @@ impl GateArgs {
             "--carry, --store and --pause-sockets"
         } else if self.expire_after.is_some() {
             "--expire-after and --hook"
+        } else if self.backhaul {
+            "--backhaul and --key"
         } else if self.state.is_some() {
             "--state and --key"
         } else if self.gate_tls.is_some() || !self.subscriptions.is_empty() {

@@ -27,6 +27,7 @@ use crate::args::gate::GateArgs;
 use crate::args::servers::{KubernetesArgs, ServerArgs};
 use crate::args::task::{HealthArgs, TaskInfoArgs};
 use crate::child::container::refuse_container;
+use crate::child::port::names_socket;
 use crate::config::{AgentConfig, GatedServer, Mode, ServerCommand, ServerProcess, SingleServer};
 use crate::gate::config::GateConfig;
 use crate::server_entry::ServerEntry;
@@ -132,6 +133,8 @@ pub struct AgentArgs {
     /// The command that starts your server; the agent exits with the server's exit code
     ///
     /// The agent replaces `{port}` by the server's port, in each word that has no spaces or quotes.
+    /// A gate replaces `{socket}` in the same way by the path of a Unix socket, and then talks to
+    /// the server there.
     ///
     /// The server gets SIGTERM half a second after the drain. Any processes that it has started get
     /// SIGTERM when the server dies of that signal, or after half of --stop-within. When
@@ -230,6 +233,10 @@ impl AgentArgs {
             return Err(UserError::new("the gate speaks to its server without TLS")
                 .try_this("--for http://127.0.0.1:9000"));
         }
+        if names_socket(&command.words) && (url.is_some() || self.finish_answers.is_some()) {
+            return Err(UserError::new("a server with {socket} has no port")
+                .try_this("leave out --for and --finish-answers, or write {port} in its place"));
+        }
         let listen = gate.listen;
         if listen.ip().is_unspecified() && self.advertise.is_none() {
             return Err(UserError::new(format!("callers cannot connect to {listen}"))
@@ -252,6 +259,11 @@ impl AgentArgs {
     ) -> Result<SingleServer, UserError> {
         let name = self.name.clone().map_or_else(|| default_name(address), Ok)?;
         let process = match command {
+            Some(command) if names_socket(&command.words) => {
+                return Err(UserError::new("{socket} goes with --gate")
+                    .because("without a gate, callers connect to the server itself")
+                    .try_this("write {port} in its place"));
+            }
             Some(command) => ServerProcess::Child(command),
             None => ServerProcess::External { then_stop: self.then_stop },
         };

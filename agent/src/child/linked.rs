@@ -14,7 +14,7 @@ use rustix::process::Pid;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::child::port::with_port;
+use crate::child::port::with_endpoint;
 use crate::child::reaper::reaper_command;
 use crate::child::{Child, killed, pass_address};
 
@@ -32,7 +32,7 @@ impl LinkedProgram {
         configure: impl FnOnce(&mut Command) -> io::Result<()>,
     ) -> io::Result<Self> {
         let mut reaper = reaper_command().map_err(|error| io::Error::other(error.line()))?;
-        reaper.args(["--tied", "--"]).args(with_port(command, address));
+        reaper.args(["--tied", "--"]).args(with_endpoint(command, &address.clone().into()));
         pass_address(&mut reaper, address);
         configure(&mut reaper)?;
         let child = Child::start(reaper, command[0].to_string_lossy().into_owned(), None).await?;

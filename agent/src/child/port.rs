@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::UserError;
+use mandoline_upstream::transport::Endpoint;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use crate::child::tree::{ProcessTree, ServerProcess, TcpSocket};
 
-const PLACEHOLDER: &str = "{port}";
+const PORT: &str = "{port}";
+const SOCKET: &str = "{socket}";
 /// The default ports of common frameworks. Any other port may be for metrics or a debugger, which a
 /// server opens long before its own.
 const USUAL_PORTS: [u16; 6] = [3000, 4000, 5000, 8000, 8080, 50051];
@@ -25,11 +27,14 @@ pub(crate) fn port_of(address: &Address) -> u16 {
     port.expect("an address has a port")
 }
 
-/// Replaces `{port}` in the arguments of a command.
-pub(crate) fn with_port(command: &[OsString], server: &Address) -> Vec<OsString> {
-    let port = port_of(server).to_string();
-    let fill = |arg: &OsString| match with_placeholder(arg) {
-        Some(arg) => arg.replace(PLACEHOLDER, &port).into(),
+/// Replaces `{port}` or `{socket}` in the arguments of a command.
+pub(crate) fn with_endpoint(command: &[OsString], server: &Endpoint) -> Vec<OsString> {
+    let (placeholder, value) = match server {
+        Endpoint::Tcp(address) => (PORT, port_of(address).to_string()),
+        Endpoint::Unix(path) => (SOCKET, path.display().to_string()),
+    };
+    let fill = |arg: &OsString| match with_placeholder(arg, placeholder) {
+        Some(arg) => arg.replace(placeholder, &value).into(),
         None => arg.clone(),
     };
     command.iter().map(fill).collect()
@@ -37,19 +42,25 @@ pub(crate) fn with_port(command: &[OsString], server: &Address) -> Vec<OsString>
 
 /// Returns true if a command takes its port from `{port}`.
 pub(crate) fn names_port(command: &[OsString]) -> bool {
-    command.iter().any(|arg| with_placeholder(arg).is_some())
+    command.iter().any(|arg| with_placeholder(arg, PORT).is_some())
+}
+
+/// Returns true if a command listens at the Unix socket `{socket}`.
+pub(crate) fn names_socket(command: &[OsString]) -> bool {
+    command.iter().any(|arg| with_placeholder(arg, SOCKET).is_some())
 }
 
 /// An argument with a space or a quote is a script, which may mean something else by the braces.
-fn with_placeholder(arg: &OsStr) -> Option<&str> {
+fn with_placeholder<'a>(arg: &'a OsStr, placeholder: &str) -> Option<&'a str> {
     let is_script = |arg: &str| arg.contains(|c: char| c.is_whitespace() || "\"'`$".contains(c));
-    arg.to_str().filter(|arg| arg.contains(PLACEHOLDER) && !is_script(arg))
+    arg.to_str().filter(|arg| arg.contains(placeholder) && !is_script(arg))
 }
 
 /// Watches a server that has not opened its port yet.
 pub(crate) struct PortWatch {
     tree: ProcessTree,
-    port: u16,
+    /// `None` if the server has a Unix socket.
+    port: Option<u16>,
     /// Whether the agent chose the port.
     is_chosen: bool,
     /// Set while the server listens only at other ports.
@@ -71,13 +82,13 @@ pub(crate) struct WrongPort {
 }
 
 impl PortWatch {
-    pub(crate) fn new(tree: ProcessTree, server: &Address, is_chosen: bool) -> Self {
-        Self { tree, port: port_of(server), is_chosen, idle_since: None }
+    pub(crate) fn new(tree: ProcessTree, server: &Endpoint, is_chosen: bool) -> Self {
+        Self { tree, port: server.address().map(port_of), is_chosen, idle_since: None }
     }
 
     /// Scans the server's ports. Returns an error to report if it listens only at other ports.
     pub(crate) async fn scan(&mut self) -> Option<WrongPort> {
-        let Self { tree, port, .. } = *self;
+        let (tree, port) = (self.tree, self.port?);
         let idle_since = self.idle_since.take();
         let (ports, cpu_time) = spawn_blocking(move || listening(tree)).await.ok()??;
         if ports.contains(&port) {
@@ -97,7 +108,7 @@ impl PortWatch {
         let for_option = format!("--for http://127.0.0.1:{other_port}");
         let error = if self.is_chosen {
             error.because("it seems to ignore the variable PORT").try_this(format!(
-                "name the port in its command, such as `--port {PLACEHOLDER}`, or give {for_option}. If it only starts slowly, give --healthy-within"
+                "name the port in its command, such as `--port {PORT}`, or give {for_option}. If it only starts slowly, give --healthy-within"
             ))
         } else {
             error.try_this(for_option)
@@ -133,7 +144,7 @@ mod tests {
             ("print(f'{port}')", "print(f'{port}')"),
             ("serve --port ${port}", "serve --port ${port}"),
         ] {
-            assert_eq!(with_port(&[arg.into()], &"a:81".parse().unwrap()), [filled]);
+            assert_eq!(with_endpoint(&[arg.into()], &"a:81".parse().unwrap()), [filled]);
         }
     }
 }

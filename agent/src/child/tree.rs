@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::path::Path;
 use std::time::Duration;
 
 use rustix::io::Errno;
@@ -34,6 +35,13 @@ pub(crate) struct TcpSocket {
     pub(crate) local: SocketAddr,
     /// `None` if it listens.
     pub(crate) peer: Option<SocketAddr>,
+}
+
+/// A socket at which a server listens, or which it has accepted there.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ServerSocket {
+    pub(crate) inode: u64,
+    pub(crate) listens: bool,
 }
 
 impl ProcessTree {
@@ -86,12 +94,19 @@ impl TcpSocket {
     }
 }
 
+impl ServerSocket {
+    /// Lists the sockets of the server at a Unix socket.
+    pub(crate) fn at_path(path: &Path) -> Vec<Self> {
+        system::unix_sockets(path)
+    }
+}
+
 #[cfg(target_os = "linux")]
 mod system {
-    use procfs::net::{TcpNetEntry, TcpState};
+    use procfs::net::{TcpNetEntry, TcpState, UnixNetEntry, UnixState};
     use procfs::process::{FDTarget, Process, Stat, all_processes};
 
-    use super::{BTreeSet, Duration, Pid, ServerProcess, TcpSocket};
+    use super::{BTreeSet, Duration, Path, Pid, ServerProcess, ServerSocket, TcpSocket};
 
     pub(super) fn processes() -> Option<Vec<ServerProcess>> {
         // The /proc of another PID namespace would name other processes by our numbers.
@@ -125,11 +140,21 @@ mod system {
         let Ok(own) = Process::myself() else { return Vec::new() };
         [own.tcp(), own.tcp6()].into_iter().flatten().flatten().map(read).collect()
     }
+
+    /// An accepted socket has the path of its listener.
+    pub(super) fn unix_sockets(path: &Path) -> Vec<ServerSocket> {
+        let read = |entry: UnixNetEntry| {
+            let listens = entry.state == UnixState::UNCONNECTED;
+            (entry.path? == path).then_some(ServerSocket { inode: entry.inode, listens })
+        };
+        let all = Process::myself().and_then(|own| own.unix()).unwrap_or_default();
+        all.into_iter().filter_map(read).collect()
+    }
 }
 
 #[cfg(not(target_os = "linux"))]
 mod system {
-    use super::{BTreeSet, Pid, ServerProcess, TcpSocket};
+    use super::{BTreeSet, Path, Pid, ServerProcess, ServerSocket, TcpSocket};
 
     pub(super) const fn processes() -> Option<Vec<ServerProcess>> {
         None
@@ -144,6 +169,10 @@ mod system {
     }
 
     pub(super) const fn tcp_sockets() -> Vec<TcpSocket> {
+        Vec::new()
+    }
+
+    pub(super) const fn unix_sockets(_: &Path) -> Vec<ServerSocket> {
         Vec::new()
     }
 }

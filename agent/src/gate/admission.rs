@@ -10,8 +10,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use http::request::Parts;
-use http::{Method, Response};
-use mandoline::http::headers::{SPILL, remove_rare};
+use http::{Method, Response, StatusCode};
+use mandoline::http::headers::{SPILL, is_event_stream};
 use mandoline::http::key::KeyFrom;
 use mandoline::http::rejection::Rejection;
 use mandoline::key_engine::{
@@ -19,14 +19,13 @@ use mandoline::key_engine::{
     WorkingCopy,
 };
 use mandoline::{Generation, SliceKey, Slicelet};
-use mandoline_access::certificate::CertificateName;
 use mandoline_core::model::task::Address;
 use mandoline_distributor::spans::record_key;
 use mandoline_upstream::new_key::{NewKey, check_segments, is_absent};
 use mandoline_upstream::spelling::PathForms;
+use mandoline_upstream::waits::WaitCause;
 use tokio::sync::SetOnce;
 use tokio::time::{Instant, timeout_at};
-use tonic::Code;
 use tracing::{Span, warn};
 
 use crate::gate::caller_link::{CallerLink, is_via_own_proxy};
@@ -34,10 +33,12 @@ use crate::gate::error::GateError;
 use crate::gate::handlers::Handlers;
 use crate::gate::head::check_key_is_forwarded;
 use crate::gate::held_output::{Hold, OutputKind, Unsaved};
-use crate::gate::key_headers::MARK;
+use crate::gate::inline_state::remove_private;
+use crate::gate::key_headers::ABOUT_STATE;
 use crate::gate::live_keys::{LiveKeys, NewSession};
-use crate::gate::server_keys::{MarkedCopy, ServerKeys};
+use crate::gate::server_keys::{AwaitedSave, MarkedCopy, ServerKeys};
 use crate::gate::state::GateState;
+use crate::gate::traces::{KeyContext, WaitLog};
 use crate::state_policy::Sockets;
 
 /// The longest wait for the hook, or for space in the key table. A proxy holds a request as long.
@@ -47,9 +48,10 @@ pub(super) const ADMIT_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy)]
 pub(super) struct Caller<'a> {
     pub(super) address: IpAddr,
-    /// The names in its certificate, if it needs a right to the job.
-    pub(super) names: Option<&'a [CertificateName]>,
     pub(super) link: &'a CallerLink,
+    pub(super) waits: &'a WaitLog,
+    /// Whether it is meant to send only this task's keys. A load balancer is not.
+    pub(super) is_routed: bool,
 }
 
 /// The right of a request to reach the server. A move of its key waits until it is dropped.
@@ -72,6 +74,9 @@ pub(super) struct Admission {
     copy: Option<MarkedCopy>,
     /// The connection of a socket that may become an orphan: one from our proxy, that can pause.
     proxy_link: Option<CallerLink>,
+    awaited_save: AwaitedSave,
+    pub(super) waits: WaitLog,
+    _context: Option<KeyContext>,
 }
 
 impl Admission {
@@ -99,7 +104,21 @@ impl Admission {
 
     /// Returns what makes the request's output wait for the store, if the gate has one.
     pub(super) fn hold(&self, kind: OutputKind) -> Option<Hold> {
-        Some(Hold::new(self.working_copy()?, kind, Arc::clone(&self.state.held_bytes)))
+        let ticket = match self.awaited_save {
+            AwaitedSave::None => return None,
+            AwaitedSave::Ticket(ticket) => Some(ticket),
+            AwaitedSave::ForEachPiece => None,
+        };
+        Some(Hold::new(self.working_copy()?, kind, ticket, Arc::clone(&self.state.held_bytes)))
+    }
+
+    /// Call this before the gate drops a socket or a stream that the server may have accepted, but
+    /// that has not reached its client. The server takes that for the client's departure, and may
+    /// drop the room. So a key with a store returns to its last saved state.
+    pub(super) fn undo_handshake(&self) {
+        if let Some(copy) = self.working_copy() {
+            copy.void();
+        }
     }
 
     /// Returns the error for a request whose key has become void.
@@ -109,12 +128,12 @@ impl Admission {
 
     /// Passes a response only if it comes from the copy of the key that the gate saves or carries.
     pub(super) async fn check_mark<B>(
-        &self,
+        &mut self,
         mut response: Response<B>,
         is_write: bool,
     ) -> Result<Response<B>, GateError> {
         let Some((copy, key_use)) = self.copy.as_ref().zip(self.carried_key()) else {
-            remove_rare(response.headers_mut(), &MARK);
+            remove_private(response.headers_mut());
             return Ok(response);
         };
         // A digest would miss a write that a later one has undone.
@@ -122,7 +141,12 @@ impl Admission {
             key_use.renew();
         }
         let Err(why) = copy.mark.check_response(&response, is_write) else {
-            response.headers_mut().remove(MARK);
+            // No version can cover what a stream is going to show.
+            if !is_stream(&response) {
+                let awaited = copy.awaited_save(key_use, response.headers());
+                self.awaited_save = awaited.map_err(Unsaved::from)?;
+            }
+            remove_private(response.headers_mut());
             return Ok(response);
         };
 
@@ -233,6 +257,10 @@ impl Admission {
     }
 }
 
+pub(super) fn is_stream<B>(response: &Response<B>) -> bool {
+    response.status() == StatusCode::SWITCHING_PROTOCOLS || is_event_stream(response.headers())
+}
+
 /// Returns the refusal that makes the caller send a request for this key again.
 pub(super) fn refusal_by(slicelet: &Slicelet, key: SliceKey) -> Rejection {
     match slicelet.acquire_at(key, 0.0) {
@@ -276,8 +304,10 @@ impl AdmissionRules {
     pub(super) fn read_key(&self, head: &Parts, span: &Span) -> Result<RequestKey, GateError> {
         self.check_path(head.uri.path())?;
         check_key_is_forwarded(head, &self.key)?;
-        if self.handlers.is_some() && head.headers.contains_key(MARK) {
-            return Err(GateError::ForgedMark);
+        if self.handlers.is_some()
+            && let Some(forged) = head.headers.keys().find(|name| ABOUT_STATE.contains(name))
+        {
+            return Err(GateError::Forged(forged.clone()));
         }
         let key = self.find_key(head)?;
         record_key(span, key.hash, || Some(self.state.task.slicelet()?.assignment()));
@@ -292,10 +322,9 @@ impl AdmissionRules {
         caller: Caller<'_>,
         deadline: Instant,
     ) -> Result<Admission, GateError> {
-        self.check_caller(caller)?;
-
         let hash = key.hash;
         let keys = self.keys.get();
+        let mut context = None;
         let permit = match keys {
             Some(keys) => {
                 let named = key.named()?;
@@ -303,6 +332,7 @@ impl AdmissionRules {
                     return Err(GateError::KeyTooLong);
                 }
                 keys.engine.admit_load(&named)?;
+                context = keys.handlers.contexts.enter(&named.text, &head.headers);
                 let admitted = async {
                     tokio::select! {
                         biased;
@@ -310,12 +340,16 @@ impl AdmissionRules {
                         () = keys.engine.until_no_room_for(&named) => None,
                     }
                 };
-                timeout_at(deadline, admitted).await.transpose().ok_or(GateError::Full)?
+                let admitted = caller.waits.time(WaitCause::Move, timeout_at(deadline, admitted));
+                admitted.await.transpose().ok_or(GateError::Full)?
             }
             None if self.handlers.is_some() => {
                 return Err(Rejection::NoLease { generation: Generation::ZERO }.into());
             }
-            None => timeout_at(deadline, Permit::acquire(&self.state.task, hash)).await,
+            None => {
+                let acquired = timeout_at(deadline, Permit::acquire(&self.state.task, hash));
+                caller.waits.time(WaitCause::Move, acquired).await
+            }
         };
         let permit = permit.map_err(|_| GateError::Unloading)?.map_err(Rejection::from);
         let permit = permit.inspect_err(|why| self.note_rejection(head, caller, why))?;
@@ -325,7 +359,8 @@ impl AdmissionRules {
         }
         let (permit, copy) = match keys.filter(|keys| keys.engine.carries()) {
             Some(keys) => {
-                let (permit, copy) = self.load(keys, permit, deadline).await?;
+                let loaded = self.load(keys, permit, deadline);
+                let (permit, copy) = caller.waits.time(WaitCause::Load, loaded).await?;
                 (permit, Some(copy))
             }
             None => (permit, None),
@@ -355,6 +390,9 @@ impl AdmissionRules {
             state: Arc::clone(&self.state),
             copy,
             proxy_link: may_be_orphaned.then(|| caller.link.clone()),
+            awaited_save: AwaitedSave::ForEachPiece,
+            waits: caller.waits.clone(),
+            _context: context,
         })
     }
 
@@ -437,22 +475,12 @@ impl AdmissionRules {
         }
     }
 
-    fn check_caller(&self, caller: Caller<'_>) -> Result<(), GateError> {
-        let Some(names) = caller.names else { return Ok(()) };
-        let Some(slicelet) = self.state.task.slicelet() else {
-            return Err(Rejection::NoLease { generation: Generation::ZERO }.into());
-        };
-        slicelet.check_caller(names).map_err(|refusal| match refusal.code() {
-            Code::Unavailable => Rejection::NoLease { generation: slicelet.generation() }.into(),
-            _ => GateError::Forbidden(refusal.message().to_owned()),
-        })
-    }
-
     /// Warns of a caller that keeps sending the keys of other tasks.
     fn note_rejection(&self, head: &Parts, caller: Caller<'_>, why: &Rejection) {
         // A caller has no better task for a key without an owner, and it spills on purpose.
         let Rejection::NotOwner { owner: Some(owner), .. } = why else { return };
         if *owner != self.address
+            && caller.is_routed
             && !head.headers.contains_key(SPILL)
             && self.state.task.slicelet().is_some_and(|it| it.note_misrouted(caller.address))
         {

@@ -17,6 +17,7 @@ use tokio::time::timeout;
 
 use crate::gate::admission::Admission;
 use crate::gate::held_output::{HeldOutput, OutputKind};
+use crate::gate::request_kind::RequestKind;
 
 /// How long the gate reads a body that goes to no caller. The server may still be working.
 const UNREAD_BODY_WAIT: Duration = Duration::from_secs(5);
@@ -36,18 +37,6 @@ enum BodyEnd {
     OwesStatus,
     /// The trailers with the gRPC status were sent.
     HasStatus,
-}
-
-/// The kinds of request that a move treats differently.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum RequestKind {
-    /// A GET without a body.
-    Get,
-    /// A call of gRPC.
-    Call,
-    /// A call whose method is one of `--subscriptions`.
-    Subscription,
-    Other,
 }
 
 /// The writing side of a [`ResponseBody`].

@@ -9,10 +9,12 @@ use std::time::Duration;
 use http::request::Parts;
 use mandoline::SliceKey;
 use mandoline::http::rejection::Rejection;
+use mandoline::slicelet::CallerCheck;
 use mandoline_core::model::assignment::Assignment;
 use mandoline_core::model::reload::siblings;
 use mandoline_core::model::task::{Address, SessionId};
 use mandoline_plumbing::lock::lock;
+use mandoline_upstream::waits::WaitCause;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -90,6 +92,12 @@ impl Backends {
         Arc::clone(&self.lock())
     }
 
+    /// Returns the checks of callers that the servers' sessions have, the oldest first.
+    pub(super) fn caller_checks(&self) -> Vec<CallerCheck> {
+        let check = |it: &Arc<Backend>| Some(it.rules.state.task.slicelet()?.caller_check());
+        self.list().iter().filter_map(check).collect()
+    }
+
     /// Admits a request to the server that owns its key. While the key passes between two servers
     /// the request waits here, so that a caller without Mandoline does not fail.
     pub(super) async fn admit(
@@ -122,7 +130,7 @@ impl Backends {
             if !self.is_passing(key.hash) || deadline <= Instant::now() {
                 return Err(refusal.into());
             }
-            sleep(pause).await;
+            caller.waits.time(WaitCause::Move, sleep(pause)).await;
             pause = (pause + pause / 2).min(PAUSE_MAX);
             list = self.list();
         }

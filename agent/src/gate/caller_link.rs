@@ -3,6 +3,7 @@
 //! While `mandoline proxy` carries a WebSocket or an event stream, it sets `SO_LINGER` to zero on
 //! its connection to the gate. So the kernel resets that connection if the proxy dies, or if it
 //! stops with the connection open. The departure of a client arrives as an orderly end instead.
+//! A gate that forwards does the same.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
@@ -13,10 +14,20 @@ use std::task::{Context, Poll};
 use http::HeaderMap;
 use http::header::VIA;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::watch;
 
-/// Whether a caller's connection has broken. Clones share it.
+/// What requests know of their caller's connection. Clones share it.
 #[derive(Clone, Default)]
-pub(super) struct CallerLink(Arc<AtomicBool>);
+pub(super) struct CallerLink(Arc<LinkState>);
+
+#[derive(Default)]
+struct LinkState {
+    is_broken: AtomicBool,
+    endless_requests: watch::Sender<usize>,
+}
+
+/// A forwarded request for which a stop must not wait, until this is dropped.
+pub(super) struct EndlessRequest(CallerLink);
 
 /// A caller's connection, which records its break.
 pub(super) struct WatchedConnection<T> {
@@ -31,7 +42,16 @@ impl CallerLink {
 
     /// Returns true if the connection was reset, or if its peer has vanished.
     pub(super) fn is_broken(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
+        self.0.is_broken.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn begin_endless_request(&self) -> EndlessRequest {
+        self.0.endless_requests.send_modify(|count| *count += 1);
+        EndlessRequest(self.clone())
+    }
+
+    pub(super) async fn until_endless_request(&self) {
+        drop(self.0.endless_requests.subscribe().wait_for(|count| *count > 0).await);
     }
 
     /// A write after an orderly end fails too, but with `BrokenPipe`.
@@ -40,14 +60,20 @@ impl CallerLink {
         if let Poll::Ready(Err(error)) = &polled
             && matches!(error.kind(), ConnectionReset | HostUnreachable | TimedOut)
         {
-            self.0.store(true, Ordering::Relaxed);
+            self.0.is_broken.store(true, Ordering::Relaxed);
         }
         polled
     }
 }
 
-/// Returns true if the last hop of a request is a `mandoline proxy`. Other proxies may reset a
-/// connection because its client has left.
+impl Drop for EndlessRequest {
+    fn drop(&mut self) {
+        self.0.0.endless_requests.send_modify(|count| *count -= 1);
+    }
+}
+
+/// Returns true if the last hop of a request is a `mandoline proxy`, or a gate that forwards. Other
+/// proxies may reset a connection because its client has left.
 pub(super) fn is_via_own_proxy(headers: &HeaderMap) -> bool {
     let line = headers.get_all(VIA).iter().next_back().and_then(|line| line.to_str().ok());
     let name = line.and_then(|line| line.rsplit(',').next()?.split_whitespace().nth(1));

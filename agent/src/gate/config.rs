@@ -44,6 +44,10 @@ pub(crate) struct GateConfig {
     pub(crate) subscriptions: Vec<String>,
     /// Whether a move waits for a GET that looks like a long poll.
     pub(crate) finishes_gets: bool,
+    /// Whether the gate forwards requests for the keys of other tasks.
+    pub(crate) backhaul: bool,
+    /// Whether it may repeat any of those that has an `Idempotency-Key`.
+    pub(crate) trusts_request_ids: bool,
 }
 
 impl GateConfig {

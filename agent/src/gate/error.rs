@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
-use http::{HeaderValue, Response, StatusCode};
+use http::{HeaderName, HeaderValue, Response, StatusCode};
 use mandoline::Generation;
 use mandoline::http::headers::{BROKEN, STORE_ERROR};
 use mandoline::http::rejection::Rejection;
@@ -60,8 +60,8 @@ pub(super) enum GateError {
     Overloaded(#[from] Overloaded),
     #[error(transparent)]
     NotSaved(#[from] Unsaved),
-    #[error("only the gate sends the header mandoline-mark: leave it out")]
-    ForgedMark,
+    #[error("only the gate sends the header {0}: leave it out")]
+    Forged(HeaderName),
     #[error(
         "the server has as many keys with state as it may have, so it takes no new one: raise --max-keys, add a server, or let keys expire by --expire-after"
     )]
@@ -99,7 +99,7 @@ impl GateError {
             Self::Head(InvalidHead::Malformed(_))
             | Self::Path
             | Self::AmbiguousPath(_)
-            | Self::ForgedMark
+            | Self::Forged(_)
             | Self::KeyEncoding => (StatusCode::BAD_REQUEST, Code::InvalidArgument),
             Self::HookPath => (StatusCode::NOT_FOUND, Code::Unimplemented),
             Self::Forbidden(_) => (StatusCode::FORBIDDEN, Code::PermissionDenied),

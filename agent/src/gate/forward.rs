@@ -1,6 +1,5 @@
 //! Sends an admitted request to the server, with the headers that only the gate may set.
 
-use std::error::Error as _;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,18 +7,12 @@ use std::time::Duration;
 
 use http::header::{self, HeaderMap, HeaderName};
 use http::request::Parts;
-use http::uri::{Authority, Scheme};
-use http::{Method, Request, Response, StatusCode, Uri, Version};
+use http::{Request, Response, StatusCode, Version};
 use hyper::body::{Body as _, Incoming};
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::client::legacy::{self, Client, ResponseFuture};
-use hyper_util::rt::{TokioExecutor, TokioTimer};
 use mandoline::http::forwarding::{
-    HeldBody, NextHop, UpstreamConnector, asked_upgrade, hold_body, join_cookies, join_lines,
-    keep_early_responses, prepare_request,
+    HeldBody, NextHop, asked_upgrade, hold_body, join_cookies, join_lines, prepare_request,
 };
 use mandoline::http::headers::{COST, OWN_EXPECT, remove_rare};
-use mandoline::http::rejection::is_grpc;
 use mandoline::http::verdict::answer_kind;
 use mandoline::key_engine::{ClosingSocket, Conditions, PauseEnd, ServerState};
 use mandoline_core::model::answers::AnswerKind;
@@ -30,65 +23,45 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use crate::gate::admission::{Admission, refusal_by};
-use crate::gate::answer::RequestKind;
+use crate::gate::admission::{Admission, is_stream, refusal_by};
 use crate::gate::config::GateConfig;
 use crate::gate::error::GateError;
 use crate::gate::head::remove_path_overrides;
-use crate::gate::hook::POOL_IDLE_TIMEOUT;
 use crate::gate::key_headers::{remove_forged, set_key, set_ownership, value};
 use crate::gate::reply::{
     Reply, WEBSOCKET, count, cut_error, is_websocket, pass_on_body, pass_on_socket,
 };
+use crate::gate::request_kind::{POLL_AFTER, RequestKind, RequestKinds};
+use crate::gate::server_address::ServerAddress;
 use crate::gate::state::LoggedRequest;
+use crate::gate::transport::{Reuse, SendError, Transport};
 use crate::gate::upload::Upload;
-use crate::server_list::ServerUrl;
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
+/// Most responses come sooner, and so spare the cost of watching for all that can end a request.
+/// The lease is checked for each response all the same.
+const WATCH_AFTER: Duration = Duration::from_millis(50);
 /// How long the gate waits for a response that goes to no caller. Until then the server may load or
 /// change the key, so the hook has to wait, too.
 const ABANDONED_WAIT: Duration = Duration::from_secs(60);
-/// A GET without a response for this long is taken for a long poll. Ordinary requests are quicker.
-const POLL_AFTER: Duration = Duration::from_secs(3);
 /// How long a request waits for a new server that is rejected because it hangs. Its key returns to
 /// the old server only when no request is in flight.
 const HUNG_SERVER_WAIT: Duration = Duration::from_secs(1);
-/// The most bytes that wait for one stream of HTTP/2. Within a data centre this does not limit
-/// throughput.
-pub(super) const STREAM_WINDOW_BYTES: u32 = 256 << 10;
-/// The largest window. All callers share the connection to the server, so slow ones must not fill
-/// its window.
-const SERVER_WINDOW_BYTES: u32 = u32::MAX >> 1;
 
 /// The client of the server.
 pub(super) struct ServerClient {
-    authority: Authority,
     is_http2: bool,
-    client: Client<UpstreamConnector, HeldBody<Upload>>,
-    /// Whether a move may give up a GET that waits, so that the next owner answers it.
-    repeats_gets: bool,
-    /// The paths of the gRPC methods that a move ends at once.
-    subscriptions: Vec<String>,
+    transport: Transport<HeldBody<Upload>>,
+    kinds: RequestKinds,
 }
 
 impl ServerClient {
-    pub(super) fn new(server: &ServerUrl, config: &GateConfig) -> Self {
-        let mut connector = HttpConnector::new();
-        connector.set_nodelay(true);
-        let client = Client::builder(TokioExecutor::new())
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(POOL_IDLE_TIMEOUT)
-            .http2_only(server.grpc)
-            .http2_initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .http2_initial_connection_window_size(SERVER_WINDOW_BYTES)
-            .build(keep_early_responses(connector));
+    pub(super) fn new(server: &ServerAddress, config: &GateConfig) -> Self {
         Self {
-            authority: server.address.as_str().parse().expect("an address is an authority"),
-            is_http2: server.grpc,
-            client,
-            repeats_gets: !config.finishes_gets,
-            subscriptions: config.subscriptions.clone(),
+            is_http2: server.is_grpc,
+            transport: Transport::new(&server.endpoint, server.is_grpc, Reuse::Always),
+            kinds: RequestKinds::new(config),
         }
     }
 
@@ -101,11 +74,11 @@ impl ServerClient {
         mut admission: Admission,
         mut reply: Reply,
     ) {
-        let kind = self.kind_of(&request);
         let is_write = !request.method().is_safe();
         let endpoint = Endpoint::new(request.method().as_str(), request.uri().path());
         let logged = LoggedRequest::begin(&admission.state, endpoint);
         let (mut head, body) = request.into_parts();
+        let kind = self.kinds.of(&head, !body.is_end_stream());
         let is_socket = asked_upgrade(&head).is_some() && is_websocket(&head.headers);
         self.rewrite(&mut head, !body.is_end_stream(), is_socket, caller, &admission);
 
@@ -117,10 +90,10 @@ impl ServerClient {
         let upgrade = is_socket.then(|| hyper::upgrade::on(&mut request));
 
         let clock = request.body().clock();
-        let mut pending = self.client.request(hold_body(request));
+        let mut pending = Box::pin(self.transport.send(hold_body(request)));
         let response = loop {
             match self
-                .await_head(&mut pending, kind, &cut, &admission, &mut reply)
+                .await_head(&mut pending, kind, is_socket, &cut, &admission, &mut reply)
                 .await
                 .transpose()
             {
@@ -164,30 +137,20 @@ impl ServerClient {
         }
     }
 
-    fn kind_of(&self, request: &Request<Incoming>) -> RequestKind {
-        if request.method() == Method::GET && request.body().is_end_stream() {
-            RequestKind::Get
-        } else if request.version() != Version::HTTP_2 || !is_grpc(request.headers()) {
-            RequestKind::Other
-        } else if self.subscriptions.iter().any(|path| path == request.uri().path()) {
-            RequestKind::Subscription
-        } else {
-            RequestKind::Call
-        }
-    }
-
     /// Waits for the head of the server's response. If the key is lost meanwhile, the caller gets
     /// its error at once, and `reply` is replaced by a closed channel. `cut` ends the upload.
     /// Returns `None` if the request has to pause.
     async fn await_head(
         &self,
-        pending_response: &mut ResponseFuture,
+        pending_response: &mut (impl Future<Output = Result<Response<Incoming>, SendError>> + Unpin),
         kind: RequestKind,
+        is_socket: bool,
         cut: &CancellationToken,
         admission: &Admission,
         reply: &mut Reply,
     ) -> Result<Option<Response<Incoming>>, GateError> {
-        let may_repeat = kind == RequestKind::Get && self.repeats_gets && admission.is_exclusive;
+        let may_repeat =
+            kind == RequestKind::Get && self.kinds.repeats_gets && admission.is_exclusive;
         let is_subscription = kind == RequestKind::Subscription;
         let poll_given_up = async {
             sleep(POLL_AFTER).await;
@@ -204,9 +167,16 @@ impl ServerClient {
             sleep(HUNG_SERVER_WAIT).await;
             admission.state.has_hung.cancelled().await;
         };
+        let prompt_response = timeout(WATCH_AFTER, &mut *pending_response).await;
+        let response = async {
+            match prompt_response {
+                Ok(response) => response,
+                Err(_) => (&mut *pending_response).await,
+            }
+        };
         let late_response = tokio::select! {
             biased;
-            response = &mut *pending_response => {
+            response = response => {
                 let response = response.map_err(|error| self.failure(&error, kind, admission))?;
                 admission.state.note_response();
                 if admission.may_respond() {
@@ -229,6 +199,11 @@ impl ServerClient {
             return Ok(None);
         }
 
+        let is_handshake =
+            is_socket || is_subscription || late_response.as_ref().is_some_and(is_stream);
+        if is_handshake && (!reply.is_closed() || admission.is_orphan()) {
+            admission.undo_handshake();
+        }
         cut.cancel();
         if is_subscription {
             admission.abandon();
@@ -268,7 +243,7 @@ impl ServerClient {
         let next = if self.is_http2 { NextHop::Http2 } else { NextHop::Http1(upgrade) };
         prepare_request(head, has_body, next);
 
-        let Parts { headers, uri, version, .. } = head;
+        let Parts { headers, version, .. } = head;
         // Trailers could carry the gate's headers. Without this header, HTTP/1.1 sends none.
         remove_rare(headers, &header::TRAILER);
         // Without `Expect` the body is read at once, and that makes hyper ask the caller for it.
@@ -282,33 +257,21 @@ impl ServerClient {
             remove_path_overrides(headers);
         }
         set_trusted_headers(headers, caller, admission);
-
-        let mut target = std::mem::take(uri).into_parts();
-        target.scheme = Some(Scheme::HTTP);
-        target.authority = Some(self.authority.clone());
-        *uri = Uri::from_parts(target).expect("an admitted request has a path");
         *version = Version::HTTP_11;
     }
 
-    fn failure(
-        &self,
-        error: &legacy::Error,
-        kind: RequestKind,
-        admission: &Admission,
-    ) -> GateError {
+    fn failure(&self, error: &SendError, kind: RequestKind, admission: &Admission) -> GateError {
         debug!(key = %admission.key, error = chain(error), "Server gave no response");
-        match error.source().and_then(|source| source.downcast_ref::<hyper::Error>()) {
-            _ if error.is_connect() => {
-                GateError::Unreachable(admission.permit.slicelet.generation())
-            }
-            Some(cause) if cause.is_parse() => GateError::InvalidResponse,
-            _ => self.broken(kind),
+        match error {
+            SendError::Connect(_) => GateError::Unreachable(admission.permit.slicelet.generation()),
+            SendError::Invalid(_) => GateError::InvalidResponse,
+            SendError::Broken(_) => self.broken(kind),
         }
     }
 
     /// Returns the error for a server that broke off. Callers may repeat only a `Broken` request.
     fn broken(&self, kind: RequestKind) -> GateError {
-        let is_once = kind == RequestKind::Get && !self.repeats_gets;
+        let is_once = kind == RequestKind::Get && !self.kinds.repeats_gets;
         if is_once { GateError::InvalidResponse } else { GateError::Broken }
     }
 }

@@ -11,7 +11,7 @@ use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Version, header
 use mandoline::http::headers::lists;
 use mandoline::key_engine::{
     Application, CALL_TIMEOUT, Export, ExportError, HashedState, ImportError, NamedKey, Ownership,
-    RowAlarm, STATE_MAX_BYTES, StateDigest, UnloadReason, WallTime,
+    RowAlarm, STATE_MAX_BYTES, StateDigest, StateVersion, UnloadReason, WallTime,
 };
 use mandoline::slicelet::Guard;
 use mandoline_upstream::health_check::REDIRECT_ADVICE;
@@ -21,10 +21,13 @@ use tracing::warn;
 
 use crate::gate::alarm_header::{ALARM, read_alarm};
 use crate::gate::hook::{ACCESS_ADVICE, HOOK_TIMEOUT, Hook};
-use crate::gate::key_headers::{MARK, set_key, set_ownership};
+use crate::gate::inline_state::{INLINE_MAX_BYTES, Offer, state_with_alarm};
+use crate::gate::key_headers::{INLINE, MARK, set_key, set_ownership};
 use crate::gate::marks::{Mark, Marks, Presence};
+use crate::gate::response_versions::ResponseVersions;
 use crate::gate::state::GateState;
 use crate::gate::state_body::{StateBody, StateReader};
+use crate::gate::traces::KeyContexts;
 
 /// The longest wait for the handler of an alarm. The engine gives a whole ring twice as long.
 const ALARM_TIMEOUT: Duration = Duration::from_secs(15);
@@ -35,7 +38,9 @@ pub(super) struct Handlers {
     state: Arc<GateState>,
     reader: StateReader,
     /// It stays empty in a gate that does not carry state.
-    pub(super) marks: Marks,
+    pub(super) marks: Arc<Marks>,
+    pub(super) versions: ResponseVersions,
+    pub(super) contexts: KeyContexts,
     /// Whether a PUT has had no response, and no call has had one since.
     has_missed_import: AtomicBool,
     /// Whether the server has left the mark out of a 304, as Django's middleware does.
@@ -83,6 +88,7 @@ impl Application for Handlers {
         let saved = saved.filter(|_| !self.has_bare_304.load(Ordering::Relaxed));
         let etag = saved.and_then(|digest| self.marks.etag_of(&key.text, digest));
         let is_conditional = etag.is_some();
+        let floor = self.versions.begin_export(&key.text);
         let mut response = self.get(&key.text, etag).await?;
         if response.status() == StatusCode::NOT_MODIFIED && !response.headers().contains_key(MARK) {
             // HTTP lets a 304 leave out most headers, so this says nothing about the copy.
@@ -94,21 +100,26 @@ impl Application for Handlers {
             return Err(forgotten());
         }
         self.marks.note_busy(&key.text, response.headers());
+        self.versions.end_export(key, floor, response.headers());
         if is_conditional && response.status() == StatusCode::NOT_MODIFIED {
             return Ok(None);
         }
 
         let headers = response.headers().clone();
         let state = match self.read_export(response)? {
-            Export::State(bytes) => {
-                let alarm = self.read_alarm(&headers)?;
-                let is_alarm_known = alarm != RowAlarm::Kept;
-                HashedState { is_alarm_known, ..HashedState::new(bytes, alarm.time()) }
-            }
+            Export::State(bytes) => state_with_alarm(bytes, self.read_alarm(&headers)?),
             without_state => without_state.try_into()?,
         };
         self.marks.note_state(&key.text, &headers, state.digest);
         Ok(Some(state))
+    }
+
+    fn exported_version(&self, key: &NamedKey) -> Option<StateVersion> {
+        self.versions.exported(&key.text)
+    }
+
+    fn take_offer(&self, key: &NamedKey, version: StateVersion) -> Option<HashedState> {
+        self.versions.take_offer(&key.text, version).map(Offer::into_state)
     }
 
     fn has_hidden_changes(&self) -> bool {
@@ -169,11 +180,14 @@ impl Application for Handlers {
 
 impl Handlers {
     pub(super) fn new(hook: Hook, state: Arc<GateState>) -> Self {
+        let marks = Arc::<Marks>::default();
         Self {
             hook,
             state,
             reader: StateReader::new(),
-            marks: Marks::default(),
+            versions: ResponseVersions::new(Arc::clone(&marks)),
+            marks,
+            contexts: KeyContexts::default(),
             has_missed_import: AtomicBool::new(false),
             has_bare_304: AtomicBool::new(false),
             has_alarms: AtomicBool::new(false),
@@ -252,6 +266,9 @@ impl Handlers {
         let head = self.request(Method::PUT, &key.text).header(MARK, mark.header());
         let mut head = head.header(header::CONTENT_TYPE, "application/octet-stream");
         head = head.header(header::CONTENT_LENGTH, state.len());
+        if self.versions.are_wanted() {
+            head = head.header(INLINE, INLINE_MAX_BYTES);
+        }
         // The server gets the headers that the key's requests will have.
         if let Some(headers) = head.headers_mut() {
             set_ownership(headers, ownership.since, ownership.token);
@@ -268,6 +285,7 @@ impl Handlers {
             return Err(PutError::Failed(ImportError::Refused(why)));
         }
         mark.check(response.headers()).map_err(|_| PutError::Unmarked)?;
+        self.versions.note_put(&key.text, response.headers());
         self.marks.confirm(&key.text);
         if may_have_alarm {
             // The header is optional here. If the GET fails too, an early ring asks again.
@@ -355,8 +373,12 @@ impl Handlers {
     }
 
     fn request(&self, method: Method, key: &str) -> request::Builder {
-        let key = utf8_percent_encode(key, NON_ALPHANUMERIC);
-        self.hook.request(method, &format!("?key={key}"))
+        let query = format!("?key={}", utf8_percent_encode(key, NON_ALPHANUMERIC));
+        let mut head = self.hook.request(method, &query);
+        if let Some(headers) = head.headers_mut() {
+            self.contexts.add_to(key, headers);
+        }
+        head
     }
 
     async fn send(

@@ -2,7 +2,8 @@
 //!
 //! The gate cannot see which output acknowledges a change: Socket.IO does so in the response to a
 //! GET. So each piece waits for an export that began after the gate read that piece, and for its
-//! save. Pieces that come meanwhile share the next round.
+//! save. Pieces that come meanwhile share the next round. A response that names its version
+//! waits only for the save of that version.
 //!
 //! The gate goes on reading while it waits. A synchronous server would otherwise block in its
 //! write, and never get to the export.
@@ -40,6 +41,8 @@ pub(super) struct HeldOutput<S: Stream> {
 pub(super) struct Hold {
     copy: WorkingCopy,
     kind: OutputKind,
+    /// The ticket for all pieces, if their response has named its version.
+    ticket: Option<Ticket>,
     /// The bytes that were read ahead for this output, and for all of its server.
     bytes: usize,
     all_bytes: Arc<AtomicUsize>,
@@ -89,7 +92,7 @@ impl<S: Stream<Item = io::Result<P>> + Unpin, P: Piece> HeldOutput<S> {
         poll_fn(|context| Poll::Ready(self.read_ahead(context))).await?;
         let Some(hold) = &self.hold else { return Ok(()) };
         let first = self.queue.front().map(|(_, ticket)| *ticket);
-        let ticket = first.map_or_else(|| hold.copy.note_output(), Ok)?;
+        let ticket = first.map_or_else(|| hold.note_output(), Ok)?;
         poll_fn(|context| self.poll_saved(context, ticket)).await
     }
 
@@ -160,7 +163,7 @@ impl<S: Stream<Item = io::Result<P>> + Unpin, P: Piece> HeldOutput<S> {
         }
         if !pieces.is_empty() {
             // Without these pieces, later ones would make no sense.
-            let ticket = hold.copy.note_output().inspect_err(|_| self.has_ended = true)?;
+            let ticket = hold.note_output().inspect_err(|_| self.has_ended = true)?;
             self.queue.extend(pieces.into_iter().map(|piece| (piece, ticket)));
         }
         Ok(())
@@ -180,9 +183,15 @@ impl Hold {
     pub(super) const fn new(
         copy: WorkingCopy,
         kind: OutputKind,
+        ticket: Option<Ticket>,
         all_bytes: Arc<AtomicUsize>,
     ) -> Self {
-        Self { copy, kind, bytes: 0, all_bytes, wait: None }
+        Self { copy, kind, ticket, bytes: 0, all_bytes, wait: None }
+    }
+
+    /// Returns the ticket for output that was just read.
+    fn note_output(&self) -> Result<Ticket, CopyVoid> {
+        self.ticket.map_or_else(|| self.copy.note_output(), Ok)
     }
 
     /// Each call has to name the same ticket, until one returns a result.

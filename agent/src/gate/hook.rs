@@ -10,29 +10,24 @@ use http::uri::{Authority, PathAndQuery};
 use http::{Method, Request, Response, StatusCode, header, request};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
 use mandoline::key_engine::{NamedKey, UnloadReason};
-use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::chain;
 use mandoline_plumbing::lock::lock;
 use mandoline_upstream::health_check::REDIRECT_ADVICE;
 use mandoline_upstream::request_head::HOOK_MARKER;
+use mandoline_upstream::transport::Endpoint;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::time::{Instant, timeout};
 
 use crate::child::port::port_of;
 use crate::gate::key_headers::MARK;
+use crate::gate::server_address::ServerAddress;
+use crate::gate::transport::{Reuse, Transport};
 use crate::hook_target::HookTarget;
-use crate::server_list::ServerUrl;
 
 /// The longest wait for the hook.
 pub(super) const HOOK_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a connection to the server is kept. Some servers close theirs after two seconds, and a
-/// request that meets the close could not be repeated.
-pub(super) const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most bytes of a response that are kept. That is enough to name all keys of a call.
 const RESPONSE_MAX_BYTES: usize = 128 << 10;
 /// A hook counts as failing for this long after a failed call. Most calls are repeated sooner.
@@ -59,34 +54,30 @@ struct BusyResponse {
 
 /// The client of the hook.
 pub(super) struct Hook {
-    pub(super) address: Address,
+    pub(super) endpoint: Endpoint,
     pub(super) path: PathAndQuery,
     host: Option<Authority>,
     /// Whether the requests of callers go to the same port.
     shares_port: bool,
     is_http2: bool,
     /// The client for evictions. They are rare, and a kept connection may be closing just then.
-    client: Client<HttpConnector, Full<Bytes>>,
+    client: Transport<Full<Bytes>>,
     /// The client for the other calls. With a connection for each key, ports would run out.
-    pooled_client: Client<HttpConnector, Full<Bytes>>,
+    pooled_client: Transport<Full<Bytes>>,
     /// When the last call ended, if it failed.
     failed_at: Mutex<Option<Instant>>,
 }
 
 impl Hook {
-    pub(super) fn new(target: HookTarget, server: &ServerUrl, host: Option<Authority>) -> Self {
+    pub(super) fn new(target: HookTarget, server: &ServerAddress, host: Option<Authority>) -> Self {
         let HookTarget { at, path } = target;
-        let address = at.unwrap_or_else(|| server.address.clone());
-        let shares_port = port_of(&address) == port_of(&server.address);
-        let is_http2 = server.grpc && shares_port;
-        let mut builder = Client::builder(TokioExecutor::new());
-        builder.http2_only(is_http2).pool_timer(TokioTimer::new());
-        let mut connector = HttpConnector::new();
-        connector.set_nodelay(true);
-        let pooled_client = builder.pool_idle_timeout(POOL_IDLE_TIMEOUT).build(connector);
-        let client = builder.pool_max_idle_per_host(0).build_http();
+        let endpoint = at.map_or_else(|| server.endpoint.clone(), Endpoint::from);
+        let shares_port = endpoint.address().map(port_of) == server.endpoint.address().map(port_of);
+        let is_http2 = server.is_grpc && shares_port;
+        let client = Transport::new(&endpoint, is_http2, Reuse::Never);
+        let pooled_client = Transport::new(&endpoint, is_http2, Reuse::Always);
         let failed_at = Mutex::default();
-        Self { address, path, host, shares_port, is_http2, client, pooled_client, failed_at }
+        Self { endpoint, path, host, shares_port, is_http2, client, pooled_client, failed_at }
     }
 
     /// Returns true if a server might take a caller's path for the hook's. Servers differ in case,
@@ -216,8 +207,8 @@ impl Hook {
 
     /// Begins a request for the hook's path. A `query` starts with its question mark.
     pub(super) fn request(&self, method: Method, query: &str) -> request::Builder {
-        let Self { address, path, host, .. } = self;
-        let head = Request::builder().method(method).uri(format!("http://{address}{path}{query}"));
+        let Self { path, host, .. } = self;
+        let head = Request::builder().method(method).uri(format!("{path}{query}"));
         // `covers` cannot know every way in which a server finds a path. The marker lets the server
         // reject a caller that has found another one.
         let head = head.header(HOOK_MARKER, "1");
@@ -236,7 +227,7 @@ impl Hook {
         let request = head.body(body.into()).map_err(|error| chain(&error))?;
         let is_eviction = request.uri().query().is_none();
         let client = if is_eviction { &self.client } else { &self.pooled_client };
-        client.request(request).await.map_err(|error| chain(&error))
+        client.send(request).await.map_err(|error| chain(&error))
     }
 
     /// Sends a request, and returns the response with the beginning of its body.

@@ -19,8 +19,15 @@ const SINCE: HeaderName = HeaderName::from_static("mandoline-since");
 /// Names one copy of a key's state: see `marks`. It never comes with a caller's request, because a
 /// server could then return it without looking at its copy.
 pub(super) const MARK: HeaderName = HeaderName::from_static("mandoline-mark");
-static RESERVED: [HeaderName; 7] =
-    [GATE_KEY, FENCING_TOKEN, SINCE, MARK, NEW_KEY, NEW_KEY_SEED, HOOK_MARKER];
+/// In a PUT: the gate reads the next two headers, and the state may have this many bytes.
+pub(super) const INLINE: HeaderName = HeaderName::from_static("mandoline-inline");
+/// In a response: the version of the state that it shows, and that state. See `inline_state`.
+pub(super) const VERSION: HeaderName = HeaderName::from_static("mandoline-version");
+pub(super) const STATE: HeaderName = HeaderName::from_static("mandoline-state");
+/// A caller that sends one of these gets an error, because a server may echo it to the gate.
+pub(super) static ABOUT_STATE: [HeaderName; 4] = [MARK, INLINE, VERSION, STATE];
+static RESERVED: [HeaderName; 6] =
+    [GATE_KEY, FENCING_TOKEN, SINCE, NEW_KEY, NEW_KEY_SEED, HOOK_MARKER];
 
 /// All bytes but the unreserved characters of RFC 3986, which no decoder changes.
 const ENCODED_BYTES: &AsciiSet =
@@ -67,12 +74,12 @@ pub(super) fn value(text: impl ToString) -> HeaderValue {
 }
 
 fn is_reserved(name: &HeaderName) -> bool {
-    RESERVED.iter().any(|own| looks_like(name, own.as_str()))
+    RESERVED.iter().chain(&ABOUT_STATE).any(|own| looks_like(name, own.as_str()))
 }
 
 /// Returns true if a server might take a header for a known one. CGI-style servers do not
 /// distinguish `-` from other punctuation.
 pub(super) fn looks_like(name: &HeaderName, known: &str) -> bool {
     let plain = name.as_str().chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' });
-    plain.eq(known.chars())
+    name.as_str().len() == known.len() && plain.eq(known.chars())
 }

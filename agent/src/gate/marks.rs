@@ -10,10 +10,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use http::header::{ETAG, HeaderMap, HeaderName, HeaderValue};
 use http::{Response, StatusCode};
-use mandoline::key_engine::{StateDigest, WallTime};
+use mandoline::key_engine::{StateDigest, StateVersion, WallTime};
 use mandoline_distributor::dial::random_seed;
 use mandoline_plumbing::lock::lock;
 
+use crate::gate::inline_state::Offer;
 use crate::gate::key_headers::{MARK, value};
 
 /// In the response to a GET: the server works on the key without a request, so it must not move. A
@@ -46,8 +47,10 @@ impl Mark {
     pub(super) fn check(self, headers: &HeaderMap) -> Result<(), Unproven> {
         let mut found = headers.get_all(MARK).into_iter().peekable();
         found.peek().ok_or(Unproven::Missing)?;
-        let own = self.header();
-        found.all(|it| *it == own).then_some(()).ok_or(Unproven::Wrong)
+        let is_own = |it: &HeaderValue| {
+            it.len() == 16 && it.to_str().is_ok_and(|it| u64::from_str_radix(it, 16) == Ok(self.0))
+        };
+        found.all(is_own).then_some(()).ok_or(Unproven::Wrong)
     }
 
     /// Checks the response to a caller's request. Only one that may acknowledge a change needs the
@@ -92,6 +95,18 @@ struct MarkedKey {
     was_busy: bool,
     /// The alarm of the state in the PUT, or an earlier time.
     imported_alarm: Option<WallTime>,
+    /// `None` unless the response to the PUT had a version. A server that does not know these
+    /// headers might pass them on from somebody else.
+    versions: Option<KeyVersions>,
+}
+
+/// What the responses for one copy have said about its versions.
+pub(super) struct KeyVersions {
+    pub(super) highest: StateVersion,
+    /// The version of the last export for a save.
+    pub(super) exported: Option<StateVersion>,
+    /// The newest state that a response has brought, until the next export.
+    pub(super) offer: Option<Offer>,
 }
 
 impl Marks {
@@ -104,6 +119,7 @@ impl Marks {
             etag: None,
             was_busy: false,
             imported_alarm: None,
+            versions: None,
         };
         self.lock().insert(Arc::clone(key), marked);
         mark
@@ -168,6 +184,22 @@ impl Marks {
 
     pub(super) fn imported_alarm(&self, key: &str) -> Option<WallTime> {
         self.lock().get(key)?.imported_alarm
+    }
+
+    /// Records the version in the response to a key's PUT.
+    pub(super) fn begin_versions(&self, key: &str, highest: StateVersion) {
+        if let Some(marked) = self.lock().get_mut(key) {
+            marked.versions = Some(KeyVersions { highest, exported: None, offer: None });
+        }
+    }
+
+    /// Reads or changes the versions of a key's copy, if it has any.
+    pub(super) fn with_versions<R>(
+        &self,
+        key: &str,
+        change: impl FnOnce(&mut KeyVersions) -> R,
+    ) -> Option<R> {
+        self.lock().get_mut(key)?.versions.as_mut().map(change)
     }
 
     pub(super) fn remove(&self, key: &str) {

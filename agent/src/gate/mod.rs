@@ -6,9 +6,12 @@
 //! saved.
 //!
 //! The library's key engine decides when the server has to export, import or evict a key, and calls
-//! `handlers`. During a reload, several servers share the gate's port: see `backends`.
+//! `handlers`. During a reload, several servers share the gate's port: see `backends`. With
+//! `--backhaul`, a request for another task's key goes on to that task.
 
 mod key_headers;
+mod transport;
+pub(crate) mod server_address;
 pub(crate) mod hook;
 pub(crate) mod tls;
 pub(crate) mod config;
@@ -16,9 +19,12 @@ mod exposure;
 pub(crate) mod state;
 mod silence;
 mod workers;
-mod marks;
-mod state_body;
 mod alarm_header;
+mod inline_state;
+mod marks;
+mod response_versions;
+mod state_body;
+mod traces;
 mod handlers;
 pub(crate) mod contract;
 mod server_keys;
@@ -28,6 +34,8 @@ mod live_keys;
 mod held_output;
 mod error;
 mod caller_link;
+mod callers;
+mod request_kind;
 mod admission;
 mod upload;
 mod answer;
@@ -35,13 +43,15 @@ mod socket;
 mod reply;
 mod forward;
 mod backends;
+mod backhaul;
+mod respond;
 mod listen;
 pub(crate) mod setup;
 pub(crate) mod succession;
 pub(crate) mod trial;
 
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
@@ -53,10 +63,10 @@ use mandoline::slicelet::{Builder, Health, StartError};
 use mandoline::{Slice, Slicelet};
 use mandoline_cli_support::assigner_client::AssignerClient;
 use mandoline_core::model::request_tls::RequestTls;
-use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::UserError;
 use mandoline_core::owner::finishing::OwnerHealth;
 use mandoline_upstream::health_check::{CheckFailure, HealthCheck};
+use mandoline_upstream::transport::Endpoint;
 use tokio::runtime::Handle;
 use tokio::sync::SetOnce;
 use tokio::time::Instant;
@@ -73,13 +83,13 @@ use crate::gate::forward::ServerClient;
 use crate::gate::handlers::Handlers;
 use crate::gate::hook::{FAILING_FOR, Hook};
 use crate::gate::live_keys::LiveKeys;
+use crate::gate::server_address::ServerAddress;
 use crate::gate::server_keys::ServerKeys;
 use crate::gate::setup::{GateSetup, SettledState};
 use crate::gate::silence::SilenceWatch;
 use crate::gate::state::{GateState, Standing};
 use crate::gate::tls::{TlsMode, peer_connector};
 use crate::gate::workers::{refuse_several_workers, watch_replacements, watch_workers};
-use crate::server_list::ServerUrl;
 use crate::state_policy::StatePolicy;
 use crate::task_config::RESPONSE_TIMEOUT;
 
@@ -95,19 +105,22 @@ const SILENT_AFTER: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub(crate) struct Gate {
     setup: Arc<GateSetup>,
-    server: ServerUrl,
+    server: ServerAddress,
     backend: Arc<Backend>,
     silence: Arc<SilenceWatch>,
+    stop_began: Arc<OnceLock<Instant>>,
 }
 
 impl Gate {
     /// Makes a gate that admits nothing yet. `reload` is 0 for the first server.
     pub(crate) fn new(
         setup: Arc<GateSetup>,
-        server: ServerUrl,
+        server: ServerAddress,
         reload: u64,
     ) -> Result<Self, UserError> {
-        check_address("--for", &server.address)?;
+        if let Some(address) = server.endpoint.address() {
+            check_address("--for", address)?;
+        }
         let GateSetup { config, address, health, counts, clock, .. } = &*setup;
         let state = Arc::new(GateState::new(Arc::clone(counts), *clock));
         let handlers = config.state.hook().map(|target| {
@@ -127,21 +140,22 @@ impl Gate {
             client: ServerClient::new(&server, config),
             unanswered: Mutex::default(),
         });
-        let silence = Arc::new(SilenceWatch::new(server.address.clone(), health.clone()));
-        let gate = Self { setup, server, backend, silence };
+        let silence = Arc::new(SilenceWatch::new(server.endpoint.clone(), health.clone()));
+        let gate = Self { setup, server, backend, silence, stop_began: Arc::default() };
         gate.make_engine();
         Ok(gate)
     }
 
     /// Lets the port give requests to this server.
     pub(crate) fn join_port(&self) {
-        self.setup.port.backends.add(Arc::clone(&self.backend));
+        self.setup.port.backends().add(Arc::clone(&self.backend));
     }
 
     /// Takes a server that has ended off the port.
     pub(crate) fn leave_port(&self) {
-        self.setup.port.backends.remove(self.reload());
+        self.setup.port.backends().remove(self.reload());
         self.task().note_loaded_keys(0);
+        self.server.folder.iter().for_each(|folder| folder.remove());
     }
 
     /// Watches the server and calls its hook, until the server has ended.
@@ -207,6 +221,9 @@ impl Gate {
         let AdmissionRules { handlers, keys, state, .. } = &self.backend.rules;
         if let (Some(handlers), Some(settled), None) = (handlers, self.setup.settled(), keys.get())
         {
+            if settled.store.is_some() {
+                handlers.versions.enable();
+            }
             let config = engine_config(&self.setup, settled);
             let engine = KeyEngine::new(Arc::clone(handlers) as _, Arc::clone(&state.task), config);
             drop(keys.set(ServerKeys::new(engine, Arc::clone(handlers), settled.policy.sockets())));
@@ -234,7 +251,7 @@ impl Gate {
     /// connections even for a server that hangs.
     async fn try_request(&self) -> Result<(), String> {
         let GateSetup { health, config, .. } = &*self.setup;
-        if self.reload() == 0 || self.server.grpc || health.check != HealthCheck::Connect {
+        if self.reload() == 0 || self.server.is_grpc || health.check != HealthCheck::Connect {
             return Ok(());
         }
         let check =
@@ -250,8 +267,8 @@ impl Gate {
     /// Checks that callers cannot reach the running server directly. With `--insecure` that is
     /// only an alarm.
     pub(crate) fn check_exposure(&self) -> Result<(), UserError> {
-        let mut addresses =
-            [self.server()].into_iter().chain(self.hook().map(|hook| &hook.address));
+        let endpoints = [self.server()].into_iter().chain(self.hook().map(|hook| &hook.endpoint));
+        let mut addresses = endpoints.filter_map(Endpoint::address);
         let result = addresses.try_for_each(check_is_private);
         self.state().change_faults(|faults| faults.is_exposed = result.is_err());
         if let Err(error) = &result
@@ -300,6 +317,7 @@ impl Gate {
         let slicelet =
             Arc::new(builder.finish_within(self.setup.config.limits.finish_within).start()?);
         self.task().register(Arc::clone(&slicelet));
+        self.setup.port.note_sessions();
         self.state().was_registered.store(true, Ordering::Relaxed);
         self.state().report_faults();
         Ok(slicelet)
@@ -308,6 +326,7 @@ impl Gate {
     /// Records that the server has to stop. From here on, losses count for the exit code.
     pub(crate) fn begin_stop(&self) {
         self.task().change(|conditions| conditions.is_stopping = true);
+        self.stop_began.get_or_init(Instant::now);
     }
 
     /// Counts the keys of a server that has ended as lost, and lets its slices go at once.
@@ -334,12 +353,14 @@ impl Gate {
     }
 
     /// Waits until callers have read the last bytes of their responses. Those that have not are cut
-    /// when the process ends. If the port has another server, it stays open.
-    pub(crate) async fn close_connections(&self) {
-        if self.setup.port.backends.remove(self.reload()) {
+    /// when the process ends. If the port has another server, it stays open. Requests that the
+    /// gate has forwarded get the rest of the stop's `grace`.
+    pub(crate) async fn close_connections(&self, grace: Duration) {
+        if self.setup.port.backends().remove(self.reload()) {
             return;
         }
-        let open = self.setup.port.close(LAST_READS_TIMEOUT).await as u64;
+        let deadline = *self.stop_began.get_or_init(Instant::now) + grace;
+        let open = self.setup.port.close(deadline, LAST_READS_TIMEOUT).await as u64;
         if open > 0 {
             warn!(connections = open, "Callers have not read the end of their responses");
             self.task().add_losses_in_stop(open);
@@ -349,6 +370,7 @@ impl Gate {
     /// Lets go of a slicelet whose session has ended.
     pub(crate) fn unregister(&self) {
         self.task().unregister();
+        self.setup.port.note_sessions();
     }
 
     pub(crate) fn policy(&self) -> &StatePolicy {
@@ -392,8 +414,8 @@ impl Gate {
         &self.setup
     }
 
-    pub(crate) const fn server(&self) -> &Address {
-        &self.server.address
+    pub(crate) const fn server(&self) -> &Endpoint {
+        &self.server.endpoint
     }
 
     fn lose_live_keys(&self) {

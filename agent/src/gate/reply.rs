@@ -12,14 +12,16 @@ use hyper::upgrade::OnUpgrade;
 use mandoline::http::headers::{
     BROKEN, COST, GENERATION, OWNER, STORE_ERROR, TRANSIT, lists, remove_rare, strip_hop_by_hop,
 };
+use mandoline_upstream::waits::WaitCause;
 use tokio::sync::oneshot;
 use tracing::debug;
 
 use crate::gate::admission::Admission;
-use crate::gate::answer::{RequestKind, ResponseBody};
+use crate::gate::answer::ResponseBody;
 use crate::gate::error::GateError;
 use crate::gate::held_output::{HeldOutput, OutputKind, Piece};
-use crate::gate::key_headers::MARK;
+use crate::gate::inline_state::remove_private;
+use crate::gate::request_kind::RequestKind;
 use crate::gate::socket::carry_socket;
 
 pub(super) static WEBSOCKET: HeaderValue = HeaderValue::from_static("websocket");
@@ -62,12 +64,15 @@ pub(super) async fn pass_on_body(
     Box::pin(async move {
         let (writer, reader) = ResponseBody::new(&head.headers, kind);
         let frames = stream::iter(first).chain(BodyStream::new(body)).map_err(io::Error::other);
-        let frames = frames.map_ok(remove_mark_from_trailers);
+        let frames = frames.map_ok(remove_private_trailers);
         let observe = admission.output_observer();
         let frames = frames.inspect(move |_| observe());
         let mut body = HeldOutput::new(frames, admission.hold(writer.output_kind()));
         if let Err(error) = hold_head(&mut body, &admission).await {
             if !body.is_complete() {
+                if writer.output_kind() == OutputKind::Connection {
+                    admission.undo_handshake();
+                }
                 admission.abandon();
             }
             return drop(reply.send(Err(error)));
@@ -78,9 +83,9 @@ pub(super) async fn pass_on_body(
     .await;
 }
 
-fn remove_mark_from_trailers(mut frame: Frame<Bytes>) -> Frame<Bytes> {
+fn remove_private_trailers(mut frame: Frame<Bytes>) -> Frame<Bytes> {
     if let Some(trailers) = frame.trailers_mut() {
-        trailers.remove(MARK);
+        remove_private(trailers);
     }
     frame
 }
@@ -102,7 +107,9 @@ async fn hold_head<P: Piece>(
     }
     let saved = tokio::select! {
         biased;
-        saved = output.until_head_is_saved() => saved.map_err(GateError::from),
+        saved = admission.waits.time(WaitCause::Save, output.until_head_is_saved()) => {
+            saved.map_err(GateError::from)
+        }
         () = admission.permit.overdue() => Err(cut_error(admission)),
     };
     // The lease may have ended during the wait.
@@ -137,6 +144,7 @@ pub(super) async fn pass_on_socket(
         }
     };
     if let Err(error) = hold_whole_output(OutputKind::Connection, &admission).await {
+        admission.undo_handshake();
         return drop(reply.send(Err(error)));
     }
     let server = hyper::upgrade::on(&mut response);
@@ -144,6 +152,8 @@ pub(super) async fn pass_on_socket(
     set_websocket(response.headers_mut());
     if reply.send(Ok(response.map(|_| Either::Left(Full::default())))).is_ok() {
         carry_socket(caller, server, admission).await;
+    } else if admission.is_orphan() {
+        admission.undo_handshake();
     }
 }
 

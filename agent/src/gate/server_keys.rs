@@ -4,12 +4,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use http::HeaderMap;
 use mandoline::key_engine::{
-    AlarmWatch, Application as _, KeyEngine, KeyUse, NamedKey, Ownership, Permit,
+    AlarmWatch, Application as _, CopyVoid, KeyEngine, KeyUse, NamedKey, Ownership, Permit,
+    StateVersion, Ticket,
 };
 use tokio::sync::Mutex;
 
 use crate::gate::handlers::Handlers;
+use crate::gate::inline_state::Offer;
 use crate::gate::marks::{Mark, Presence};
 use crate::state_policy::Sockets;
 
@@ -29,8 +32,21 @@ pub(super) struct ServerKeys {
 pub(super) struct MarkedCopy {
     pub(super) mark: Mark,
     handlers: Arc<Handlers>,
+    /// The copy's highest version before the request, if it has versions.
+    floor: Option<StateVersion>,
     /// The request may have changed the copy's alarm by its end.
     _alarm_watch: Option<AlarmWatch>,
+}
+
+/// The save for which a response has to wait.
+#[derive(Clone, Copy)]
+pub(super) enum AwaitedSave {
+    /// The state that it shows is saved already.
+    None,
+    /// It has named its version, so all of it waits for this ticket.
+    Ticket(Ticket),
+    /// Each piece may show a change of its own.
+    ForEachPiece,
 }
 
 impl ServerKeys {
@@ -44,7 +60,8 @@ impl ServerKeys {
         let user = permit.key_use.as_ref()?;
         let (mark, presence) = self.handlers.marks.of(&user.key().text)?;
         let handlers = Arc::clone(&self.handlers);
-        let copy = || MarkedCopy { mark, handlers, _alarm_watch: user.alarm_watch() };
+        let floor = handlers.versions.highest(&user.key().text);
+        let copy = || MarkedCopy { mark, handlers, floor, _alarm_watch: user.alarm_watch() };
         (presence == Presence::Certain).then(copy)
     }
 
@@ -66,6 +83,26 @@ impl ServerKeys {
 }
 
 impl MarkedCopy {
+    /// Reads the version in the head of a response, and keeps the state that the head brings.
+    pub(super) fn awaited_save(
+        &self,
+        key_use: &KeyUse,
+        response: &HeaderMap,
+    ) -> Result<AwaitedSave, CopyVoid> {
+        let (key, versions) = (key_use.key(), &self.handlers.versions);
+        // A read needs no mark, but without one its version may be that of another copy.
+        let floor = self.floor.filter(|_| self.mark.check(response).is_ok());
+        let Some(version) = versions.note_response(key, floor, response) else {
+            return Ok(AwaitedSave::ForEachPiece);
+        };
+        let Some(ticket) = key_use.note_version(version)? else { return Ok(AwaitedSave::None) };
+        // If the round has begun meanwhile, it does without the offer.
+        if let Some(offer) = Offer::read(response, version, self.handlers.has_alarms()) {
+            versions.keep_offer(&key.text, offer);
+        }
+        Ok(AwaitedSave::Ticket(ticket))
+    }
+
     /// Drops the key if the server no longer has this copy. A response without the mark does not
     /// prove that, and a caller must not be able to discard state by a path that has no mark.
     pub(super) async fn drop_if_forgotten(&self, key_use: &KeyUse) {

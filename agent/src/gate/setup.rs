@@ -6,7 +6,7 @@ use std::sync::Arc;
 use mandoline::key_engine::{KeyCounts, PeerGroup, Store as _, open_job_store};
 use mandoline_cli_support::assigner_client::AssignerClient;
 use mandoline_control_port::access_config::AccessConfig;
-use mandoline_core::model::name::JobName;
+use mandoline_core::model::name::{JobName, TaskName};
 use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::UserError;
 use mandoline_distributor::clock::TokioClock;
@@ -16,9 +16,11 @@ use mandoline_upstream::health_check::HealthCheckSchedule;
 use tokio::sync::OnceCell;
 
 use crate::gate::backends::Backends;
+use crate::gate::backhaul::Forwarder;
 use crate::gate::config::GateConfig;
 use crate::gate::exposure::{check_address, check_callers_authenticate};
 use crate::gate::listen::GatePort;
+use crate::gate::respond::Responder;
 use crate::gate::tls::GateTls;
 use crate::state_policy::StatePolicy;
 
@@ -27,7 +29,7 @@ pub(crate) struct GateSetup {
     pub(crate) config: GateConfig,
     pub(super) job: JobName,
     /// The gate's address for callers.
-    pub(super) address: Address,
+    pub(crate) address: Address,
     pub(super) health: HealthCheckSchedule,
     pub(super) access: AccessConfig,
     pub(super) port: Arc<GatePort>,
@@ -40,6 +42,14 @@ pub(crate) struct GateSetup {
     pub(crate) clock: TokioClock,
 }
 
+/// The names by which others know a gate.
+pub(crate) struct GateIdentity {
+    pub(crate) job: JobName,
+    pub(crate) task: TaskName,
+    /// Its address for callers.
+    pub(crate) address: Address,
+}
+
 /// What the gate does with state, once it has seen its first server.
 pub(super) struct SettledState {
     pub(super) policy: StatePolicy,
@@ -47,11 +57,11 @@ pub(super) struct SettledState {
 }
 
 impl GateSetup {
-    pub(crate) async fn new(
+    pub(crate) fn new(
         config: GateConfig,
-        job: JobName,
-        address: Address,
+        GateIdentity { job, task, address }: GateIdentity,
         health: HealthCheckSchedule,
+        assigners: &[Address],
         access: AccessConfig,
     ) -> Result<Self, UserError> {
         if let Some(address) = config.hook_address() {
@@ -66,7 +76,9 @@ impl GateSetup {
         let group = PeerGroup::default();
         let may_carry = config.state.carries() || matches!(config.state, StatePolicy::ByHook(_));
         let peers = may_carry.then(|| group.routes());
-        let port = Arc::new(GatePort::new(backends, peers, tls));
+        let start = || Forwarder::start(&config, (&job, &task), assigners, &access);
+        let forwarder = config.backhaul.then(start).transpose()?;
+        let port = Arc::new(GatePort::new(Responder::new(backends, forwarder), peers, tls));
         let secret = TaskSecret::random();
         if config.state.has_store() {
             store_url()?;
@@ -131,13 +143,19 @@ impl GateSetup {
         Ok(store)
     }
 
-    /// Serves callers, until the port fails.
-    pub(crate) async fn serve(&self, listener: TcpListener) -> UserError {
-        let failure = UserError::new("the gate cannot accept connections");
-        match Arc::clone(&self.port).serve(listener).await {
-            Ok(()) => failure,
-            Err(error) => failure.because(error),
-        }
+    /// Serves callers, until the port fails. Without a listener, the gate has one at `address` only
+    /// while it has a session.
+    pub(crate) async fn serve(
+        &self,
+        listener: Option<TcpListener>,
+        address: SocketAddr,
+    ) -> UserError {
+        let port = Arc::clone(&self.port);
+        let Err(error) = match listener {
+            Some(listener) => port.serve(listener).await,
+            None => port.serve_while_registered(address).await,
+        };
+        error
     }
 }
 

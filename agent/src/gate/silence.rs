@@ -10,10 +10,11 @@ use std::time::Duration;
 use mandoline::Slicelet;
 use mandoline::key_engine::{Pressure, ServerState};
 use mandoline::slicelet::State;
-use mandoline_core::model::task::{Address, TaskPhase};
+use mandoline_core::model::task::TaskPhase;
 use mandoline_plumbing::lock::lock;
 use mandoline_upstream::health_check::HealthCheck;
 use mandoline_upstream::health_check::HealthCheckSchedule;
+use mandoline_upstream::transport::Endpoint;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
@@ -30,7 +31,7 @@ const PROBE_EVERY: Duration = Duration::from_secs(1);
 
 /// The watch for the silence of a server.
 pub(super) struct SilenceWatch {
-    server: Address,
+    server: Endpoint,
     health: HealthCheckSchedule,
     record: Mutex<SilenceRecord>,
 }
@@ -45,7 +46,7 @@ struct SilenceRecord {
 }
 
 impl SilenceWatch {
-    pub(super) fn new(server: Address, health: HealthCheckSchedule) -> Self {
+    pub(super) fn new(server: Endpoint, health: HealthCheckSchedule) -> Self {
         Self { server, health, record: Mutex::default() }
     }
 

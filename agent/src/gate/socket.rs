@@ -7,11 +7,13 @@
 use std::future::{pending, ready};
 use std::io;
 use std::pin::Pin;
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::{self, Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use mandoline::key_engine::PauseEnd;
@@ -41,13 +43,19 @@ type ServerOutput = Either<
 /// Carries a WebSocket until it ends or its key leaves. Returns after the server has closed its
 /// side, so the hook comes after the socket's last message.
 pub(super) async fn carry_socket(caller: OnUpgrade, server: OnUpgrade, admission: Admission) {
+    // This owns the server's connection, which must stay open until a handshake is undone.
+    let mut handshake = pin!(join(caller, server));
     let (caller, server) = tokio::select! {
         biased;
-        both = async { tokio::try_join!(caller, server) } => match both {
-            Ok(both) => both,
-            Err(error) => return debug!(%error, "Socket ended in its handshake"),
-        },
-        () = admission.permit.overdue() => return,
+        both = &mut handshake => both,
+        () = admission.permit.overdue() => return admission.undo_handshake(),
+    };
+    if caller.is_err() && admission.is_orphan() {
+        admission.undo_handshake();
+    }
+    let (caller, server) = match (caller, server) {
+        (Ok(caller), Ok(server)) => (caller, server),
+        (Err(error), _) | (_, Err(error)) => return debug!(%error, "Socket ended in its handshake"),
     };
     let (from_server, to_server) = split(TokioIo::new(server));
     let from_server = match admission.hold(OutputKind::Connection) {

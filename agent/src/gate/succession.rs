@@ -5,18 +5,17 @@ use std::sync::atomic::Ordering;
 
 use mandoline::Slicelet;
 use mandoline::slicelet::{Health, SessionProblem, State};
-use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::UserError;
 use tokio::time::{Instant, timeout};
 
 use crate::gate::Gate;
+use crate::gate::server_address::ServerAddress;
 use crate::gate::state::Standing;
-use crate::server_list::ServerUrl;
 
 impl Gate {
     /// Makes the gate of a further server at the same port.
-    pub(crate) fn sibling(&self, address: &Address, reload: u64) -> Result<Self, UserError> {
-        let server = ServerUrl { address: address.clone(), ..self.server };
+    pub(crate) fn sibling(&self, server: ServerAddress, reload: u64) -> Result<Self, UserError> {
+        let server = ServerAddress { is_grpc: self.server.is_grpc, ..server };
         Self::new(Arc::clone(&self.setup), server, reload)
     }
 

@@ -159,7 +159,7 @@ impl Gate {
     }
 
     fn other_slicelets(&self) -> Vec<Arc<Slicelet>> {
-        let backends = self.setup.port.backends.list();
+        let backends = self.setup.port.backends().list();
         let others = backends.iter().filter(|it| it.reload != self.reload());
         others.filter_map(|it| it.rules.state.task.slicelet()).collect()
     }

@@ -8,11 +8,13 @@
 
 use std::collections::BTreeSet;
 use std::net::TcpStream;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use mandoline::key_engine::KeyEngine;
-use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::UserError;
+use mandoline_upstream::transport::Endpoint;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use tokio::task::spawn_blocking;
@@ -20,7 +22,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::child::port::port_of;
-use crate::child::tree::{ProcessTree, ServerProcess, TcpSocket};
+use crate::child::tree::{ProcessTree, ServerProcess, ServerSocket, TcpSocket};
 use crate::gate::state::GateState;
 
 /// The pauses between two scans. They grow while nothing changes, since a scan reads all of /proc.
@@ -39,7 +41,7 @@ const CHECK_WORKER_EVERY: Duration = Duration::from_millis(250);
 /// only the marks of the server's responses guard against them.
 pub(super) async fn refuse_several_workers(
     tree: ProcessTree,
-    server: &Address,
+    server: &Endpoint,
 ) -> Result<(), UserError> {
     let mut streak = 0;
     // A scan finds nothing if the server is slow to accept its connection.
@@ -59,7 +61,7 @@ pub(super) async fn refuse_several_workers(
 }
 
 /// Counts the workers, for as long as the server runs.
-pub(super) async fn watch_workers(tree: ProcessTree, server: &Address, state: &GateState) {
+pub(super) async fn watch_workers(tree: ProcessTree, server: &Endpoint, state: &GateState) {
     state.task.until_registered().await;
     let mut pause = PAUSE_MIN;
     let mut streak = 0;
@@ -95,7 +97,7 @@ pub(super) async fn watch_workers(tree: ProcessTree, server: &Address, state: &G
 /// Tells the engine of each worker that the server replaces, for as long as the server runs.
 pub(super) async fn watch_replacements(
     tree: ProcessTree,
-    server: &Address,
+    server: &Endpoint,
     state: &GateState,
     engine: &KeyEngine,
 ) {
@@ -124,12 +126,12 @@ pub(super) async fn watch_replacements(
     }
 }
 
-async fn scan(tree: ProcessTree, server: &Address) -> Option<u32> {
+async fn scan(tree: ProcessTree, server: &Endpoint) -> Option<u32> {
     let server = server.clone();
     spawn_blocking(move || count_workers(tree, &server)).await.ok().flatten()
 }
 
-async fn until_worker_is_found(tree: ProcessTree, server: &Address) -> Pid {
+async fn until_worker_is_found(tree: ProcessTree, server: &Endpoint) -> Pid {
     let mut pause = CHECK_WORKER_EVERY;
     loop {
         let server = server.clone();
@@ -153,8 +155,41 @@ struct Workers {
     count: u32,
 }
 
+/// A connection that shows which process serves.
+struct Probe {
+    _connection: OwnedFd,
+    /// The server's listeners, and its end of the connection. The system does not show the peer of
+    /// a Unix socket, so there it has all accepted ones, each of which belongs to a worker.
+    sockets: Vec<ServerSocket>,
+}
+
+impl Probe {
+    fn open(server: &Endpoint) -> Option<Self> {
+        let address = match server {
+            Endpoint::Tcp(address) => address,
+            Endpoint::Unix(path) => {
+                let stream = UnixStream::connect(path).ok()?;
+                std::thread::sleep(ACCEPT_WITHIN);
+                let sockets = ServerSocket::at_path(path);
+                return Some(Self { _connection: stream.into(), sockets });
+            }
+        };
+        let stream = TcpStream::connect(address.as_str()).ok()?;
+        let own_port = stream.local_addr().ok()?.port();
+        std::thread::sleep(ACCEPT_WITHIN);
+        let is_wanted = |it: &TcpSocket| {
+            it.local.port() == port_of(address)
+                && it.peer.is_none_or(|peer| peer.port() == own_port)
+        };
+        let sockets = TcpSocket::all().into_iter().filter(is_wanted);
+        let sockets =
+            sockets.map(|it| ServerSocket { inode: it.inode, listens: it.peer.is_none() });
+        Some(Self { _connection: stream.into(), sockets: sockets.collect() })
+    }
+}
+
 /// Counts the server's workers. Returns `None` if the system does not show them at the moment.
-fn count_workers(tree: ProcessTree, server: &Address) -> Option<u32> {
+fn count_workers(tree: ProcessTree, server: &Endpoint) -> Option<u32> {
     let processes = tree.processes()?;
     let parents: BTreeSet<_> = processes.iter().map(|it| it.parent.as_raw_pid()).collect();
     if parents.len() == processes.len() {
@@ -164,23 +199,17 @@ fn count_workers(tree: ProcessTree, server: &Address) -> Option<u32> {
     Some(find_workers(&processes, server)?.count)
 }
 
-fn find_workers(processes: &[ServerProcess], server: &Address) -> Option<Workers> {
-    let probe = TcpStream::connect(server.as_str()).ok()?;
-    let own_port = probe.local_addr().ok()?.port();
-    std::thread::sleep(ACCEPT_WITHIN);
-    let mut sockets = TcpSocket::all();
-    sockets.retain(|socket| socket.local.port() == port_of(server));
+fn find_workers(processes: &[ServerProcess], server: &Endpoint) -> Option<Workers> {
+    let probe = Probe::open(server)?;
     let process_sockets: Vec<_> =
         processes.iter().map(|process| (process, process.sockets())).collect();
-    drop(probe);
 
-    let server_socket =
-        sockets.iter().find(|it| it.peer.is_some_and(|peer| peer.port() == own_port))?;
-    let (worker, worker_inodes) =
-        process_sockets.iter().find(|(_, inodes)| inodes.contains(&server_socket.inode))?;
-    let listens = |inodes: &BTreeSet<u64>| {
-        sockets.iter().any(|socket| socket.peer.is_none() && inodes.contains(&socket.inode))
+    let has_any = |inodes: &BTreeSet<u64>, listens: bool| {
+        probe.sockets.iter().any(|it| it.listens == listens && inodes.contains(&it.inode))
     };
+    let (worker, worker_inodes) =
+        process_sockets.iter().find(|(_, inodes)| has_any(inodes, false))?;
+    let listens = |inodes: &BTreeSet<u64>| has_any(inodes, true);
     let is_alike = |(other, inodes): &&(&ServerProcess, BTreeSet<u64>)| {
         other.parent == worker.parent
             && if listens(worker_inodes) {

@@ -25,11 +25,11 @@ use tracing::{info, warn};
 use crate::child::output::OutputTail;
 use crate::child::port::names_port;
 use crate::context::AgentContext;
+use crate::gate::server_address::ServerAddress;
 use crate::registrar::keep_registered;
 use crate::reload::pass::{Pass, quote};
 use crate::reload::socket::{Connection, ReloadOrder, ReloadReport, listen};
 use crate::server_entry::ServerEntry;
-use crate::server_port::reserve_address;
 use crate::started_servers::StartedServers;
 
 /// The time for a new server to become healthy, unless an option gives another.
@@ -106,9 +106,9 @@ impl Reloader {
         let finish_within = order.finish_within;
         let (agent, entry) = self.prepare(order, *reloads)?;
 
-        info!(address = %entry.address, "Reloading; starting a new server");
+        let address = agent.server_of(&entry);
+        info!(%address, "Reloading; starting a new server");
         let output = OutputTail::default();
-        let address = entry.address.clone();
         let register = |stop| keep_registered(Arc::clone(&agent), entry, stop);
         let started =
             self.servers.start(Arc::clone(&agent), address, Some(output.clone()), register);
@@ -137,8 +137,9 @@ impl Reloader {
         }
 
         let has_trial = !order.skips_canary && current.gate().is_exclusive();
-        let entry = ServerEntry::new(self.task.clone(), reserve_address()?);
-        let mut agent = current.agent.with_gate(current.gate().sibling(&entry.address, reload)?);
+        let entry = ServerEntry::new(self.task.clone(), current.gate().setup().address.clone());
+        let server = ServerAddress::choose(&self.servers.launch.command)?;
+        let mut agent = current.agent.with_gate(current.gate().sibling(server, reload)?);
         agent.gate.iter().for_each(|gate| gate.begin_reload(has_trial));
         agent.info.revision = order.revision.unwrap_or(agent.info.revision);
         agent.healthy_within = order.healthy_within.or(Some(self.healthy_within));

@@ -39,12 +39,14 @@ pub fn job_callers_message(
         tokens: vec![digest.to_string()],
         certificates: vec![],
         may_call: true,
+        only_calls: false,
     });
     let allowed = allowed.into_iter().map(|caller| pb::JobCaller {
         name: caller.name.clone(),
         tokens: caller.tokens.iter().map(ToString::to_string).collect(),
         certificates: caller.certificates.iter().map(ToString::to_string).collect(),
         may_call: true,
+        only_calls: !caller.allows(Need::Proxy) && !caller.allows(Need::Serve(job.as_str())),
     });
     let others = others.into_iter().map(|caller| pb::JobCaller {
         name: caller.name.clone(),
@@ -56,6 +58,7 @@ pub fn job_callers_message(
             .map(ToString::to_string)
             .collect(),
         may_call: false,
+        only_calls: true,
     });
     let others = others.filter(|caller| !caller.certificates.is_empty());
     pb::JobCallers { are_named: true, callers: shared.chain(allowed).chain(others).collect() }
@@ -78,7 +81,9 @@ pub fn job_callers(message: pb::JobCallers, job: &JobName) -> Option<CallerList>
 }
 
 fn named_caller(caller: pb::JobCaller, job: &JobName) -> Result<NamedCaller, CallersError> {
-    let may_call = || format!("call {job}").parse::<Right>();
+    // A task tells only two kinds of caller apart, so `serve` also stands for `proxy`.
+    let verb = if caller.only_calls { "call" } else { "serve" };
+    let may_call = || format!("{verb} {job}").parse::<Right>();
     Ok(NamedCaller {
         certificates: valid_entries(&caller.certificates, &caller.name),
         tokens: valid_entries(&caller.tokens, &caller.name),

@@ -6,8 +6,10 @@
 mod slot;
 mod stream;
 
+use std::future::pending;
 use std::io;
 use std::net::TcpListener;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -80,6 +82,19 @@ pub async fn accept(
     tls: Option<Arc<ServerTls>>,
     arrivals: mpsc::Sender<io::Result<ClientConnection>>,
 ) -> io::Result<()> {
+    accept_until(listener, port, tls, arrivals, pending()).await
+}
+
+/// Like [`accept`], but closes the listener at `stop`, and then finishes the handshakes that have
+/// begun. Their clients may have sent a request already.
+pub async fn accept_until(
+    listener: TcpListener,
+    port: PortKind,
+    tls: Option<Arc<ServerTls>>,
+    arrivals: mpsc::Sender<io::Result<ClientConnection>>,
+    stop: impl Future<Output = ()>,
+) -> io::Result<()> {
+    let mut stop = pin!(stop);
     // A second `listen` only lengthens the queue. If it fails, the port works with the short one.
     let _ = rustix::net::listen(&listener, BACKLOG);
     let mut listener = Acceptor::new(tokio::net::TcpListener::from_std(listener)?);
@@ -95,6 +110,8 @@ pub async fn accept(
     reload_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
+            // The kernel resets the connections that still wait when the listener closes.
+            biased;
             () = arrivals.closed() => return Ok(()),
             _ = reload_tick.tick() => {
                 if let Some(tls) = &tls {
@@ -123,8 +140,12 @@ pub async fn accept(
                     reject(&stream, tls.is_none());
                 }
             },
+            () = &mut stop => break,
         }
     }
+    drop(listener);
+    while handshakes.join_next().await.is_some() {}
+    Ok(())
 }
 
 #[cfg(target_os = "linux")]

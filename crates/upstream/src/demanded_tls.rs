@@ -38,7 +38,12 @@ impl DemandedTls {
         let RequestTls::Mutual { name } = task.abilities.request_tls.as_ref()? else { return None };
         let mut own = own.clone();
         own.files.name.clone_from(name);
-        Some(Self { own, loaded: RefCell::default() })
+        Some(Self::of(own))
+    }
+
+    /// Makes the settings for tasks whose certificates have the name in `own`.
+    pub fn of(own: OwnCertificate) -> Self {
+        Self { own, loaded: RefCell::default() }
     }
 
     /// Returns the settings for a new connection.

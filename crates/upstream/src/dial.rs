@@ -12,7 +12,7 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
@@ -76,17 +76,9 @@ pub async fn dial(
     tls: Option<&UpstreamTls>,
     version: HttpVersion,
 ) -> Result<(Io, bool), ConnectError> {
-    let connect_error = |error| ConnectError::Refused(endpoint.clone(), error);
-    let socket = TaskSocket::from(match endpoint {
-        Endpoint::Tcp(address) => {
-            let stream = TcpStream::connect(address.as_str()).await.map_err(connect_error)?;
-            stream.set_nodelay(true).map_err(connect_error)?;
-            Either::Left(stream)
-        }
-        Endpoint::Unix(path) => {
-            Either::Right(UnixStream::connect(path).await.map_err(connect_error)?)
-        }
-    });
+    let socket = open_socket(endpoint).await;
+    let socket =
+        TaskSocket::from(socket.map_err(|error| ConnectError::Refused(endpoint.clone(), error))?);
     let Some(tls) = tls else { return Ok((Io::Left(socket), version == HttpVersion::Http2)) };
     warn_of_invalid_certificate(tls, endpoint);
     let tls_error = |error| ConnectError::Tls(endpoint.clone(), error);
@@ -110,6 +102,26 @@ pub async fn dial(
         return Err(ConnectError::NoHttp2(endpoint.clone()));
     }
     Ok((Io::Right(Box::new(stream)), is_http2))
+}
+
+/// Opens a socket. It waits while the server's queue of connections is full.
+pub async fn open_socket(endpoint: &Endpoint) -> io::Result<Socket> {
+    match endpoint {
+        Endpoint::Tcp(address) => {
+            let stream = TcpStream::connect(address.as_str()).await?;
+            stream.set_nodelay(true)?;
+            Ok(Either::Left(stream))
+        }
+        // For TCP, the kernel does these retries.
+        Endpoint::Unix(path) => loop {
+            match UnixStream::connect(path).await {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    sleep(FULL_QUEUE_PAUSE).await
+                }
+                connected => return connected.map(Either::Right),
+            }
+        },
+    }
 }
 
 /// Warns if the proxy's own certificate has expired or is not valid yet. The proxy still connects,
@@ -198,6 +210,8 @@ impl TaskSocket {
     }
 }
 
+/// The pause after a Unix socket had no room for a connection. A busy server takes many in this time.
+const FULL_QUEUE_PAUSE: Duration = Duration::from_millis(20);
 /// The idle time before the first keepalive probe.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 /// The idle time before the first probe, for `keep_alive_closely`.

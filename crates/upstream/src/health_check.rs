@@ -22,13 +22,14 @@ use mandoline_proto::external::grpc_health::health_client::HealthClient;
 use mandoline_proto::external::grpc_health::{HealthCheckRequest, ServingStatus};
 use tokio::time::timeout;
 use tonic::Code;
-use tonic::transport::Endpoint;
+use tonic::transport::Channel;
 use tower::service_fn;
 
 use self::CheckFailure::{BadRequest, Unanswered, Unhealthy};
 use crate::dial::{HttpVersion, Io, dial};
 use crate::http_client::connect;
 use crate::tls::UpstreamTls;
+use crate::transport::Endpoint;
 
 /// What to do about a server that redirects a check, or a call of its hook.
 pub const REDIRECT_ADVICE: &str = "exempt that path from redirects, such as the one to https (in Django: SECURE_REDIRECT_EXEMPT), or give its final spelling";
@@ -126,7 +127,7 @@ impl HealthCheck {
     }
 
     /// Runs the check once, without TLS.
-    pub async fn probe(&self, server: &Address, within: Duration) -> Result<(), CheckFailure> {
+    pub async fn probe(&self, server: &Endpoint, within: Duration) -> Result<(), CheckFailure> {
         self.probe_with_tls(server, None, within).await
     }
 
@@ -134,7 +135,7 @@ impl HealthCheck {
     /// TLS.
     pub async fn probe_with_tls(
         &self,
-        server: &Address,
+        server: &Endpoint,
         tls: Option<&Arc<UpstreamTls>>,
         within: Duration,
     ) -> Result<(), CheckFailure> {
@@ -144,7 +145,9 @@ impl HealthCheck {
                     open(server, tls, HttpVersion::Http1).await.map(drop).map_err(Unanswered)
                 }
                 Self::Http { at: None, path, host } => get(server, tls, path, host.as_ref()).await,
-                Self::Http { at: Some(at), path, host } => get(at, None, path, host.as_ref()).await,
+                Self::Http { at: Some(at), path, host } => {
+                    get(&at.clone().into(), None, path, host.as_ref()).await
+                }
                 Self::Grpc(service) => check_grpc(server, tls, service).await,
             }
         };
@@ -155,23 +158,23 @@ impl HealthCheck {
 }
 
 async fn open(
-    address: &Address,
+    address: &Endpoint,
     tls: Option<&Arc<UpstreamTls>>,
     version: HttpVersion,
 ) -> Result<Io, String> {
-    let opened = dial(&address.clone().into(), tls.map(Arc::as_ref), version).await;
+    let opened = dial(address, tls.map(Arc::as_ref), version).await;
     opened.map(|(io, _)| io).map_err(|error| describe(&error))
 }
 
 async fn get(
-    address: &Address,
+    address: &Endpoint,
     tls: Option<&Arc<UpstreamTls>>,
     path: &str,
     host: Option<&Authority>,
 ) -> Result<(), CheckFailure> {
-    let connected = connect(&address.clone().into(), tls.map(Arc::as_ref)).await;
+    let connected = connect(address, tls.map(Arc::as_ref)).await;
     let mut connection = connected.map_err(|error| Unanswered(describe(&error)))?;
-    let host = host.map_or(address.as_str(), Authority::as_str);
+    let host = host.map_or_else(|| address.host(), Authority::as_str);
     let request = http::Request::get(path)
         .header("host", host)
         .header("user-agent", "mandoline-health")
@@ -192,13 +195,14 @@ async fn get(
 }
 
 async fn check_grpc(
-    address: &Address,
+    address: &Endpoint,
     tls: Option<&Arc<UpstreamTls>>,
     service: &str,
 ) -> Result<(), CheckFailure> {
     let transport_error =
         |error: tonic::transport::Error| Unanswered(format!("{address}: {}", chain(&error)));
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(transport_error)?;
+    let endpoint = Channel::from_shared(format!("http://{}", address.host()))
+        .map_err(|error| Unanswered(format!("{address}: {error}")))?;
     let server = address.clone();
     let tls = tls.cloned();
     let connector = service_fn(move |_: http::Uri| {
@@ -351,7 +355,7 @@ mod tests {
             listener.local_addr().unwrap().to_string().parse().unwrap()
         };
         let check = async |check: &str, server: &Address, within| {
-            check.parse::<HealthCheck>().unwrap().probe(server, within).await
+            check.parse::<HealthCheck>().unwrap().probe(&server.clone().into(), within).await
         };
         assert_eq!(check("/livez", &good, SOON).await, Ok(()));
         assert_eq!(check("tcp", &mute, SOON).await, Ok(()), "it accepts");
@@ -395,14 +399,14 @@ mod tests {
     async fn a_grpc_server_is_asked_by_its_health_service() {
         let check: HealthCheck = "grpc:kv.v1.Kv".parse().unwrap();
         let serving = grpc(&[8, 1], "0").await;
-        assert_eq!(check.probe(&serving, SOON).await, Ok(()));
+        assert_eq!(check.probe(&serving.into(), SOON).await, Ok(()));
         for (message, status, expected_error) in [
             (&[8, 2][..], "0", "does not serve (grpc.health.v1 status 2)"),
             (&[], "0", "does not serve (grpc.health.v1 status 0)"),
             (&[], "12", "has no grpc.health.v1: add that service, or give --health tcp"),
             (&[], "5", "knows no service \"kv.v1.Kv\""),
         ] {
-            let why = check.probe(&grpc(message, status).await, SOON).await.unwrap_err();
+            let why = check.probe(&grpc(message, status).await.into(), SOON).await.unwrap_err();
             assert!(matches!(&why, Unhealthy(why) if why.contains(expected_error)), "{why}");
         }
     }

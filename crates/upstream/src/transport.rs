@@ -107,6 +107,21 @@ impl fmt::Display for Endpoint {
     }
 }
 
+impl Endpoint {
+    /// Returns the value for the header `Host` of a request that has no other.
+    pub fn host(&self) -> &str {
+        self.address().map_or("localhost", Address::as_str)
+    }
+
+    /// Returns the address, unless this is a Unix socket.
+    pub const fn address(&self) -> Option<&Address> {
+        match self {
+            Self::Tcp(address) => Some(address),
+            Self::Unix(_) => None,
+        }
+    }
+}
+
 impl From<Address> for Endpoint {
     fn from(address: Address) -> Self {
         Self::Tcp(address)

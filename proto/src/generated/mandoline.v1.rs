@@ -1130,6 +1130,9 @@ pub struct JobCaller {
     /// False: a `*.` of another caller covers a certificate of this one, which may not follow the job.
     #[prost(bool, tag = "4")]
     pub may_call: bool,
+    /// True: it is neither a proxy nor a task of the job, so it may not speak for a user.
+    #[prost(bool, tag = "5")]
+    pub only_calls: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Drained {

@@ -7,12 +7,7 @@ use mandoline_identity::token::AssertionSigner;
 use mandoline_upstream::new_key::{NEW_KEY, NEW_KEY_SEED};
 use mandoline_upstream::request_head::HOOK_MARKER;
 
-/// The caller's name.
-pub const SUBJECT: HeaderName = HeaderName::from_static("mandoline-subject");
-/// The auth method that accepted the request.
-pub const AUTH: HeaderName = HeaderName::from_static("mandoline-auth");
-/// The caller's identity for programs: a JSON web token signed by the proxy.
-pub const ASSERTION: HeaderName = HeaderName::from_static("mandoline-assertion");
+pub use mandoline_upstream::identity_headers::{ASSERTION, AUTH, SUBJECT};
 
 /// The headers that tell services who sends a request.
 #[derive(Clone, Debug, PartialEq)]

@@ -126,7 +126,7 @@ async fn watch_health(
     schedule: HealthCheckSchedule,
     tls: Option<Arc<UpstreamTls>>,
 ) {
-    let servers = health.servers.servers.iter().map(|server| server.address.clone());
+    let servers = health.servers.servers.iter().map(|server| server.address.clone().into());
     let (sender, mut receiver) = mpsc::channel(health.servers.servers.len());
     let mut checks = JoinSet::new();
     for (index, server) in servers.enumerate() {

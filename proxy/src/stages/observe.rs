@@ -11,11 +11,14 @@ use std::time::Duration;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Method, StatusCode};
+use mandoline::http::headers::remove_rare;
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::task::Address;
 use mandoline_distributor::spans::record_key;
 use mandoline_proto::external::otlp_traces::any_value::Value;
 use mandoline_upstream::llm::request::{LlmRequest, ReportedOutcome};
+use mandoline_upstream::trace_context::TraceContext;
+use mandoline_upstream::waits::{WAITS, read_waits};
 use tokio::time::Instant;
 use tracing::{Span, debug};
 
@@ -27,7 +30,7 @@ use crate::identity::header_rewrite::RequestValues;
 use crate::metrics::counters::{CounterId, Counters};
 use crate::request_record::{RequestInfo, RequestOutcome, RequestRecord};
 use crate::stages::taken_limits::TakenLimits;
-use crate::trace::{RequestTrace, TraceContext};
+use crate::trace::RequestTrace;
 use crate::upstreams::target::{self, RequestTarget};
 use crate::workers::{RouteSetup, Worker, WorkerJob, WorkerSetup};
 
@@ -202,6 +205,15 @@ impl Exchange {
         self.record.last = Some(target.session());
         if let (Some(info), target::NextHop::Task(upstream)) = (&mut self.info, &target.to) {
             info.address = upstream.address().cloned();
+        }
+    }
+
+    /// Takes the waits that a gate reports out of the response to the current attempt.
+    pub(crate) fn take_waits(&mut self, response: &mut HeaderMap) {
+        if let Some(waits) = remove_rare(response, &WAITS)
+            && let Some(request_trace) = &mut self.request_trace
+        {
+            request_trace.add_waits(read_waits(&waits), &mut self.worker.prng.borrow_mut());
         }
     }
 

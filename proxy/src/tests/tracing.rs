@@ -6,7 +6,7 @@ use mandoline_core::model::spec::Ratio;
 use mandoline_proto::external::otlp_traces::any_value::Value;
 use tokio::sync::mpsc;
 
-use super::harness::{Backend, Fixture, Owners, within};
+use super::harness::{Backend, Fixture, Owners, text, within};
 use crate::trace::{ExportMessage, SpanKind, SpanQueue, TraceConfig, TraceSpan};
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
@@ -14,11 +14,16 @@ const PARENT: &str = "00f067aa0ba902b7";
 
 async fn traced(share: u32) -> (Fixture, Backend, mpsc::Receiver<ExportMessage>) {
     let task = Backend::echo("a").await;
+    let (fixture, handed) = trace_to(&task, share).await;
+    (fixture, task, handed)
+}
+
+async fn trace_to(task: &Backend, share: u32) -> (Fixture, mpsc::Receiver<ExportMessage>) {
     let (sink, handed) = SpanQueue::new();
     let fixture = Fixture::with(Owners::all(task.address).await, |config| {
         config.services.traces = Some(TraceConfig { share: Ratio::percent(share), sink });
     });
-    (fixture, task, handed)
+    (fixture, handed)
 }
 
 fn get(more: &str) -> String {
@@ -57,6 +62,29 @@ async fn a_callers_trace_goes_on_at_the_task_with_a_span_of_ours_between() {
     // The span of the attempt is the parent of the task's span.
     assert_eq!(seen(&response, "traceparent"), Some(&*tried.context.to_string()));
     assert_eq!(seen(&response, "tracestate"), Some("x=y"));
+}
+
+#[tokio::test]
+async fn the_waits_that_a_gate_reports_become_spans_and_reach_no_client() {
+    let task = Backend::serve(|_| async {
+        // The last wait cannot be true.
+        let waits = "move=0+2, save=3+4, load=5+99000000000";
+        let mut response = text("");
+        response.headers_mut().insert("mandoline-waits", waits.parse().unwrap());
+        response
+    })
+    .await;
+    let (fixture, mut handed) = trace_to(&task, 100).await;
+    let response = fixture.talk(&get("")).await;
+    assert!(response.starts_with("HTTP/1.1 200") && !response.contains("waits"), "{response}");
+
+    let spans = spans(&mut handed).await;
+    let [moved, saved, tried, _] = &spans[..] else { panic!("{spans:?}") };
+    for (span, name, after, lasted) in [(moved, "move", 0, 2), (saved, "save", 3, 4)] {
+        let [after, lasted] = [after, lasted].map(Duration::from_micros);
+        assert_eq!((&*span.name, span.began, span.lasted), (name, tried.began + after, lasted));
+        assert_eq!(span.parent, Some(tried.context.span));
+    }
 }
 
 #[tokio::test]

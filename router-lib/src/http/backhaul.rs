@@ -40,24 +40,28 @@ pub(super) mod task_clients;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::request::Parts;
-use http::{Request, Response, StatusCode, Uri, Version};
+use http::{Extensions, Request, Response, StatusCode, Uri, Version};
 use http_body::Body;
 use http_body_util::{BodyExt, Either};
 use hyper::body::Incoming;
 use hyper::upgrade::{self, OnUpgrade};
 use hyper_util::rt::TokioIo;
+use tokio::io::AsyncWriteExt as _;
+use tokio::time::timeout;
 use tower::{Layer, Service};
 use tracing::debug;
 
 use crate::clerk::Clerk;
 use crate::http::backhaul::error::ForwardError;
 use crate::http::backhaul::task_clients::{ClientAuthority, ForwardBody, TaskClients};
+use crate::http::connect::Close;
 use crate::http::forwarding::{NextHop, asked_upgrade, join_cookies, prepare_request};
 use crate::http::grpc_end::{self, GrpcBody};
 use crate::http::headers::{HOPS, hops, strip_hop_by_hop};
@@ -67,15 +71,22 @@ use crate::http::rejection::{Rejection, is_grpc};
 use crate::http::replay::BoxError;
 use crate::http::route::{Route, RouteLayer, Routing};
 use crate::slicelet::Slicelet;
+use crate::slicelet::request_tls::ForwardingTls;
+
+/// With TLS, the end of a connection is a message, which a task that reads nothing cannot take.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A layer that serves the keys of a task and forwards other requests to their owners.
 #[derive(Clone)]
-pub struct BackhaulLayer(Arc<Backhaul>);
-
-/// The forwarding half of the layer, which the layer of `Keyed` shares.
-pub(crate) struct Backhaul {
-    name: String,
+pub struct BackhaulLayer {
     slicelet: Arc<Slicelet>,
+    backhaul: Arc<Backhaul>,
+}
+
+/// The forwarding half of the layer, which the layer of `Keyed` and the gate share.
+#[doc(hidden)]
+pub struct Backhaul {
+    name: String,
     route: Route<TaskClients>,
 }
 
@@ -89,7 +100,7 @@ impl BackhaulLayer {
 
     /// Makes a layer with your own [`Routing`], such as one with another timeout or with gateways.
     pub fn routed(name: &str, slicelet: Arc<Slicelet>, routing: Routing) -> Self {
-        Self(Backhaul::new(name, slicelet, routing))
+        Self { backhaul: Backhaul::new(name, &slicelet, routing), slicelet }
     }
 }
 
@@ -97,14 +108,14 @@ impl<S> Layer<S> for BackhaulLayer {
     type Service = ServeOrForward<S>;
 
     fn layer(&self, inner: S) -> ServeOrForward<S> {
-        ServeOrForward { backhaul: Arc::clone(&self.0), inner }
+        ServeOrForward { layer: self.clone(), inner }
     }
 }
 
 /// A service that sees only requests for the keys of its task. Others go to their owners.
 #[derive(Clone)]
 pub struct ServeOrForward<S> {
-    backhaul: Arc<Backhaul>,
+    layer: BackhaulLayer,
     inner: S,
 }
 
@@ -130,9 +141,9 @@ where
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        let Backhaul { slicelet, route, .. } = &*self.backhaul;
+        let BackhaulLayer { slicelet, backhaul } = &self.layer;
         let (mut head, body) = request.into_parts();
-        match accept(slicelet, route.routing().key(), &mut head) {
+        match accept(slicelet, backhaul.route.routing().key(), &mut head) {
             // This task owns the key, so it serves the request.
             Ok(accepted) => {
                 let response = self.inner.call(Request::from_parts(head, body));
@@ -141,21 +152,29 @@ where
                 )
             }
             Err(refused) => {
-                Box::pin(self.backhaul.pass_on(Request::from_parts(head, body), &refused).map(Ok))
+                Box::pin(backhaul.pass_on(Request::from_parts(head, body), &refused).map(Ok))
             }
         }
     }
 }
 
 impl Backhaul {
-    pub(crate) fn new(name: &str, slicelet: Arc<Slicelet>, routing: Routing) -> Arc<Self> {
-        let route =
-            RouteLayer::from(routing).layer(TaskClients::new(slicelet.forwarding_tls.clone()));
-        Arc::new(Self { name: name.to_owned(), slicelet, route })
+    pub(crate) fn new(name: &str, slicelet: &Slicelet, routing: Routing) -> Arc<Self> {
+        Self::with_clients(name, routing, TaskClients::new(slicelet.forwarding_tls.clone()))
+    }
+
+    /// Makes the backhaul of a gate. If its process ends, its connections are reset, so that the
+    /// next gate does not take that for the departure of their clients.
+    pub fn for_gate(name: &str, routing: Routing, tls: Option<ForwardingTls>) -> Arc<Self> {
+        Self::with_clients(name, routing, TaskClients::with_close(tls, Close::Reset))
+    }
+
+    fn with_clients(name: &str, routing: Routing, clients: TaskClients) -> Arc<Self> {
+        Arc::new(Self { name: name.to_owned(), route: RouteLayer::from(routing).layer(clients) })
     }
 
     /// Answers a request that this task has `refused`, if possible by forwarding it.
-    pub(crate) fn pass_on<B, R>(
+    pub fn pass_on<B, R>(
         self: &Arc<Self>,
         request: Request<B>,
         refused: &Rejection,
@@ -204,11 +223,11 @@ impl Backhaul {
         let protocol = asked_upgrade(&head).cloned();
         self.prepare_head(&mut head, !body.is_end_stream(), protocol.as_ref());
         let mut request = Request::from_parts(head, body);
-        let upgrade = protocol.map(|_| upgrade::on(&mut request));
+        let upgrade = protocol.map(|_| (upgrade::on(&mut request), request.extensions().clone()));
         let mut response = self.route.clone().call(request).await?;
         match upgrade {
-            Some(client) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
-                relay_upgraded(client, upgrade::on(&mut response));
+            Some((client, extensions)) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
+                relay_upgraded(client, upgrade::on(&mut response), extensions);
             }
             _ => strip_hop_by_hop(response.headers_mut()),
         }
@@ -246,14 +265,18 @@ fn is_in_via(headers: &HeaderMap, name: &str) -> bool {
     entries.any(|entry| entry.split_ascii_whitespace().nth(1) == Some(name))
 }
 
-/// Copies bytes between two upgraded connections until one of them ends.
-fn relay_upgraded(client: OnUpgrade, task: OnUpgrade) {
+/// Copies bytes between two upgraded connections until one of them ends. The `extensions` of
+/// their request live as long, because a server may count its requests in flight by them.
+fn relay_upgraded(client: OnUpgrade, task: OnUpgrade, extensions: Extensions) {
     tokio::spawn(async move {
+        let _extensions = extensions;
         match tokio::try_join!(client, task) {
             Ok((client, task)) => {
                 let mut client = TokioIo::new(client);
                 let mut task = TokioIo::new(task);
                 let carried = tokio::io::copy_bidirectional(&mut client, &mut task).await;
+                // However the client has left, the task sees an orderly end.
+                drop(timeout(SHUTDOWN_TIMEOUT, task.shutdown()).await);
                 debug!(?carried, "Upgraded connection is over");
             }
             Err(error) => debug!(%error, "Connection was not upgraded"),

@@ -26,6 +26,13 @@ use crate::slicelet::request_tls::ForwardingTls;
 #[derive(Clone, Copy)]
 pub(super) struct DemandsTls;
 
+/// How a connection ends that is closed without a shutdown, as at the end of its process.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Close {
+    Orderly,
+    Reset,
+}
+
 /// A connection to a task.
 type TaskStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
@@ -35,16 +42,24 @@ type TaskStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 pub(super) struct TaskConnector {
     tcp: HttpConnector,
     tls: Option<ForwardingTls>,
+    close: Close,
 }
 
 impl TaskConnector {
     pub(super) fn new(mut tcp: HttpConnector, tls: Option<ForwardingTls>) -> Self {
         tcp.enforce_http(false);
-        Self { tcp, tls }
+        Self { tcp, tls, close: Close::Orderly }
+    }
+
+    pub(super) fn closing(self, close: Close) -> Self {
+        Self { close, ..self }
     }
 
     pub(super) async fn connect(self, uri: Uri) -> Result<TaskStream, BoxError> {
         let stream = self.tcp.oneshot(uri.clone()).await?.into_inner();
+        if self.close == Close::Reset {
+            stream.set_zero_linger()?;
+        }
         let Some(tls) = self.tls.filter(|_| uri.scheme() == Some(&Scheme::HTTPS)) else {
             return Ok(Either::Left(stream));
         };

@@ -18,7 +18,7 @@ use mandoline_plumbing::lock::lock;
 pub type BoxError = Box<dyn Error + Send + Sync>;
 
 /// The largest buffered part of a body.
-const MAX_BUFFERED_BYTES: usize = 64 * 1024;
+pub const MAX_BUFFERED_BYTES: usize = 64 * 1024;
 
 /// The error for an attempt after a newer one has started.
 #[derive(Debug, thiserror::Error)]

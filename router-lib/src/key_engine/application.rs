@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mandoline_core::model::generation::Generation;
 use mandoline_core::model::wall_time::WallTime;
-use mandoline_core::owner::key_table::{Export, NamedKey, StateDigest, UnloadReason};
+use mandoline_core::owner::key_table::{Export, NamedKey, StateDigest, StateVersion, UnloadReason};
 use ring::digest::{Context, SHA256};
 
 /// How long a move waits for one call. The batch's keys are closed meanwhile, and their requests
@@ -29,6 +29,16 @@ pub trait Application: Send + Sync + 'static {
         _saved: Option<StateDigest>,
     ) -> Result<Option<HashedState>, ExportError> {
         self.export(key).await?.try_into().map(Some)
+    }
+
+    /// Returns the version of the state that the last such call has found, if states have versions.
+    fn exported_version(&self, _key: &NamedKey) -> Option<StateVersion> {
+        None
+    }
+
+    /// Returns the state with this version, if a response has brought it along.
+    fn take_offer(&self, _key: &NamedKey, _version: StateVersion) -> Option<HashedState> {
+        None
     }
 
     /// Returns true if state can change without a call of `KeyUse::note_change`.

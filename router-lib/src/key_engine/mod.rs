@@ -55,7 +55,7 @@ pub use mandoline_core::owner::alarms::RingEnd;
 pub use mandoline_core::owner::expiry::{Expiry, InvalidLifetime, Lifetime};
 pub use mandoline_core::owner::key_table::{
     Conditions, CopyVoid, Export, KeyLimit, NamedKey, Pressure, ServerState, StateDigest,
-    TableFull, Ticket, UnloadReason,
+    StateVersion, TableFull, Ticket, UnloadReason,
 };
 pub use mandoline_core::owner::stamp::Stamp;
 pub use mandoline_core::owner::store::{

@@ -290,7 +290,7 @@ impl Saver {
                 Some(turn) => Ok(turn),
                 None => Arc::clone(&chain.calls).acquire_owned().await,
             };
-            let exported = self.keys.application.export_if_changed(&chain.key, saved).await;
+            let exported = self.fetch_state(&chain.key, saved).await;
             drop(turn);
             let HashedState { bytes, alarm, is_alarm_known, digest } = match exported {
                 Ok(Some(state)) if Some(state.digest) != saved => state,
@@ -310,6 +310,28 @@ impl Saver {
             chain.waiting_save.get_or_insert_with(|| self.keys.backlogs.saves.begin());
             chain.reservation.until_covered(no_room).await;
         }
+    }
+
+    /// Takes the state that a response has brought, or else asks the application.
+    async fn fetch_state(
+        &self,
+        key: &NamedKey,
+        saved: Option<StateDigest>,
+    ) -> Result<Option<HashedState>, ExportError> {
+        let application = &self.keys.application;
+        if !application.has_hidden_changes() {
+            return application.export_if_changed(key, saved).await;
+        }
+        let wanted = self.keys.with(|table, _| table.version_for_round(key));
+        let (state, version) = match wanted.and_then(|it| application.take_offer(key, it)) {
+            Some(offer) => (Some(offer), wanted),
+            None => (
+                application.export_if_changed(key, saved).await?,
+                application.exported_version(key),
+            ),
+        };
+        self.keys.with(|table, _| table.note_export(key, version));
+        Ok(state)
     }
 
     async fn save(&self, chain: &mut Chain<'_>, version: Stamp) -> Option<StepResult> {

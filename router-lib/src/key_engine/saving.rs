@@ -8,7 +8,7 @@ use futures_util::future::select;
 use mandoline_core::model::generation::Generation;
 use mandoline_core::model::store_report::StoreReach;
 use mandoline_core::owner::key_table::{
-    CopyVoid, Export, FlushStatus, KeyRight, NamedKey, Ticket, UnflushedCopy,
+    CopyVoid, Export, FlushStatus, KeyRight, NamedKey, StateVersion, Ticket, UnflushedCopy,
 };
 use mandoline_core::owner::stamp::Stamp;
 use mandoline_core::owner::store::STORE_TIMEOUT;
@@ -78,6 +78,11 @@ impl KeyUse {
     /// between the call and the change.
     pub fn note_change(&self) -> Result<Option<Ticket>, CopyVoid> {
         self.with_store(None, |table| table.note_change(self.key()).map(Some))
+    }
+
+    /// Returns the ticket for a response that shows at most this version, if it has to wait.
+    pub fn note_version(&self, version: StateVersion) -> Result<Option<Ticket>, CopyVoid> {
+        self.with_store(None, |table| table.note_version(self.key(), version))
     }
 
     /// Returns the ticket for a read, if it has to wait. Call this under that lock too.

@@ -76,7 +76,7 @@ impl<T: Value> Keyed<T> {
     /// Does the same with your own [`Routing`], such as one with another timeout or with gateways.
     pub fn backhaul_routed(&self, routing: Routing) -> KeyedLayer<T> {
         let layer = self.ownership(routing.key().clone());
-        let backhaul = Backhaul::new(&self.shared.task.name, Arc::clone(self.slicelet()), routing);
+        let backhaul = Backhaul::new(&self.shared.task.name, self.slicelet(), routing);
         KeyedLayer { backhaul: Some(backhaul), ..layer }
     }
 }

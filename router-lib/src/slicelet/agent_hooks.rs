@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use mandoline_access::certificate::CertificateName;
 use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::name::JobName;
 use mandoline_core::model::slice::Slice;
 use mandoline_core::model::work_report::{AlarmReport, ServerFaults};
 use mandoline_core::owner::finishing::OwnerHealth;
 use mandoline_plumbing::lock::lock;
 use tonic::Status;
 
+use crate::port_guard::{CallerTrust, PortGuard};
 use crate::slicelet::Slicelet;
 
 #[doc(hidden)]
@@ -62,9 +64,24 @@ impl Slicelet {
         self.owned.work.as_ref().map_or(0, |work| work.finisher().sticky.count())
     }
 
+    /// Returns the check of the job's callers. It follows the leader while the session lasts.
+    pub fn caller_check(&self) -> CallerCheck {
+        let job = self.owned.view().assignment().job.clone();
+        CallerCheck { guard: self.port_guard.clone(), job }
+    }
+}
+
+/// Decides who may call a job.
+#[derive(Clone)]
+pub struct CallerCheck {
+    guard: PortGuard,
+    job: JobName,
+}
+
+impl CallerCheck {
     /// Checks that a verified certificate with these names may call the job. The status is
     /// `UNAVAILABLE` until the leader has named the job's callers.
-    pub fn check_caller(&self, names: &[CertificateName]) -> Result<(), Status> {
-        self.port_guard.admit_certificate(names, &self.owned.view().assignment().job)
+    pub fn admit(&self, names: &[CertificateName]) -> Result<CallerTrust, Status> {
+        self.guard.admit_certificate(names, &self.job)
     }
 }

@@ -32,13 +32,13 @@ pub(crate) type PortOpener =
 
 /// How a task connects to another one that demands TLS.
 #[derive(Clone)]
-pub(crate) struct ForwardingTls {
+pub struct ForwardingTls {
     /// Returns the configuration for the next connection.
-    pub(crate) config: Arc<dyn Fn() -> ClientConfig + Send + Sync>,
+    pub config: Arc<dyn Fn() -> ClientConfig + Send + Sync>,
     /// Returns the name in the certificates of all tasks. `None`: each has its host.
-    pub(crate) name: Arc<dyn Fn() -> Option<String> + Send + Sync>,
+    pub name: Arc<dyn Fn() -> Option<String> + Send + Sync>,
     /// The name by which the other task has to confirm the job.
-    pub(crate) protocol: Vec<u8>,
+    pub protocol: Vec<u8>,
 }
 
 impl ForwardingTls {

@@ -413,6 +413,7 @@ mod tests {
             tokens: vec![TokenDigest::of(token.as_bytes()).to_string()],
             certificates: certificates.iter().map(|name| (*name).to_owned()).collect(),
             may_call: true,
+            only_calls: true,
         };
         let mut ended = caller("old", "ended", &[]);
         ended.tokens[0] += " until 2020-01-01";

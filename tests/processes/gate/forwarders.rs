@@ -20,18 +20,20 @@ use mandoline::{Assignment, Clerk, Generation, SessionId, Slicelet};
 use mandoline_tests::command::text;
 use mandoline_tests::http::ask;
 use mandoline_tests::ports::free_addresses;
+use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 
-use crate::gate::EXCLUSIVE;
 use crate::gate::scene::Scene;
 use crate::gate::server::HOOK;
+use crate::gate::{EXCLUSIVE, REGISTERED};
 
 const PROXY: &str = "the proxy";
 const GATE: &str = "a gate";
 const BOTH: &str = "the proxy and a gate";
+const TWO_GATES: &str = "a gate that forwards to another";
 const BACKHAUL: &str = "the backhaul";
 
 /// A name, a check against a forwarder's address, and the forwarders that fail it.
@@ -55,7 +57,7 @@ const CASES: [Case; 16] = [
     (
         "SCRIPT_NAME is removed, though the server has no hook",
         |to| !send(to, "GET /k", "SCRIPT_NAME: /k\r\n", "").contains("script_name"),
-        &[GATE, BACKHAUL],
+        &[GATE, TWO_GATES, BACKHAUL],
     ),
     (
         "TE offers only trailers",
@@ -112,7 +114,7 @@ const CASES: [Case; 16] = [
     (
         "103 passes",
         |to| send(to, "GET /k/hints", "", "").starts_with("HTTP/1.1 103"),
-        &[GATE, BOTH, BACKHAUL],
+        &[GATE, BOTH, TWO_GATES, BACKHAUL],
     ),
     (
         "after a break a GET is repeated, and a POST is not",
@@ -131,8 +133,15 @@ fn the_proxy_a_gate_and_the_backhaul_forward_alike() {
     let runtime = Runtime::new().unwrap();
     let [gated, plain] = [EXCLUSIVE, ""].map(Scene::start);
     let [gate, server, backhaul] = free_addresses();
-    let address_flags =
-        ["--gate", &gate.to_string(), "--for", &server.to_string(), "--key", "path:0"];
+    let address_flags = [
+        "--gate",
+        &gate.to_string(),
+        "--for",
+        &server.to_string(),
+        "--key",
+        "path:0",
+        "--state=own",
+    ];
     let mut agent = gated.process("agent", &[&address_flags[..], &["--", "sleep", "600"]].concat());
     agent.event("Health check failed", &[]);
     runtime.spawn(mirror(runtime.block_on(TcpListener::bind(server)).unwrap()));
@@ -140,8 +149,14 @@ fn the_proxy_a_gate_and_the_backhaul_forward_alike() {
     let [(_first, both), (_second, proxy)] = [&gated, &plain].map(Scene::proxy);
     runtime.block_on(start_backhaul(backhaul, &plain.assigner));
 
+    until(GATE, || ask(gate, "GET", "/k", "").filter(|it| it.status == 200));
+    let (_third, near) =
+        start_forwarding_gate(&gated, &runtime, &["--key", "path:0", "--state=own"]);
+
     let mut wrong = Vec::new();
-    for (name, address) in [(PROXY, proxy), (GATE, gate), (BOTH, both), (BACKHAUL, backhaul)] {
+    for (name, address) in
+        [(PROXY, proxy), (GATE, gate), (BOTH, both), (TWO_GATES, near), (BACKHAUL, backhaul)]
+    {
         until(name, || ask(address, "GET", "/k", "").filter(|it| it.status == 200));
         for (case, passes, failing) in CASES {
             if passes(address) == failing.contains(&name) {
@@ -150,6 +165,35 @@ fn the_proxy_a_gate_and_the_backhaul_forward_alike() {
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+/// Starts a gate and drains it, so that it forwards all requests. Returns it with its address.
+pub(super) fn start_forwarding_gate(
+    scene: &Scene,
+    runtime: &Runtime,
+    options: &[&str],
+) -> (Process, SocketAddr) {
+    let started = start_mirror_gate(scene, runtime, "near", options);
+    assert!(scene.run("task drain near --wait").contains("is drained"));
+    started
+}
+
+/// Starts a gate with `--backhaul` before a [`mirror`].
+pub(super) fn start_mirror_gate(
+    scene: &Scene,
+    runtime: &Runtime,
+    name: &str,
+    options: &[&str],
+) -> (Process, SocketAddr) {
+    let [gate, server] = free_addresses();
+    let line =
+        format!("--name {name} --backhaul --gate {gate} --for {server} --every 100ms -- sleep 600");
+    let args: Vec<&str> = options.iter().copied().chain(line.split(' ')).collect();
+    let mut agent = scene.process("agent", &args);
+    agent.event("Health check failed", &[]);
+    runtime.spawn(mirror(runtime.block_on(TcpListener::bind(server)).unwrap()));
+    agent.event(REGISTERED, &[]);
+    (agent, gate)
 }
 
 /// Starts a task without keys, which forwards all requests.

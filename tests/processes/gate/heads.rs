@@ -16,17 +16,20 @@ use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 
 use crate::gate::EXCLUSIVE;
-use crate::gate::forwarders::{mirror, send};
+use crate::gate::forwarders::{mirror, send, start_forwarding_gate};
 use crate::gate::scene::Scene;
 use crate::gate::server::HOOK;
 
+const KEY: &str = "first(header:x-room,path:0)";
 const MARKERS: [&str; 4] = ["mandoline-hook", "Mandoline-HOOK", "mandoline_hook", "mandoline.hook"];
 
 /// A gate with a hook, whose server answers with the headers and trailers that it gets.
 struct Gate {
     address: SocketAddr,
+    /// The address of a gate that forwards to this one.
+    near: SocketAddr,
     server: SocketAddr,
-    _agent: Process,
+    _agents: [Process; 2],
     scene: Scene,
     runtime: Runtime,
 }
@@ -36,7 +39,7 @@ impl Gate {
         let scene = Scene::start(EXCLUSIVE);
         let [address, server] = free_addresses();
         let line = format!(
-            "--gate {address} --for {scheme}://{server} --key first(header:x-room,path:0) \
+            "--gate {address} --for {scheme}://{server} --key {KEY} \
              --hook {HOOK} --state own --health tcp --every 100ms --within 60s -- sleep 600"
         );
         let mut agent = scene.process("agent", &line.split(' ').collect::<Vec<_>>());
@@ -44,7 +47,10 @@ impl Gate {
         let runtime = Runtime::new().unwrap();
         runtime.spawn(mirror(runtime.block_on(TcpListener::bind(server)).unwrap()));
         until_served(address);
-        Self { address, server, _agent: agent, scene, runtime }
+        let options = ["--key", KEY, "--hook", HOOK, "--state=own"];
+        let (forwarding, near) = start_forwarding_gate(&scene, &runtime, &options);
+        until_served(near);
+        Self { address, near, server, _agents: [agent, forwarding], scene, runtime }
     }
 }
 
@@ -68,7 +74,7 @@ fn a_gate_rejects_the_malformed_heads_that_the_proxy_rejects() {
         ("/k", &format!("{socket}\nconnection: upgrade\ncontent-length: 5"), "400"),
         ("/", "host: a\nx-room: k\nconnection: x-room", "400"),
     ] {
-        for to in [gate.address, front] {
+        for to in [gate.address, gate.near, front] {
             let response = get(to, target, fields);
             assert_eq!(&response[9..12], status, "{target} {fields}: {response}");
         }
@@ -95,11 +101,9 @@ fn no_header_changes_the_path_that_the_server_sees() {
         "x-forwarded-host: a/forged?",
         "x-forwarded-proto: http://a/forged?",
     ] {
-        assert_only_forgeries_are_removed(&get(
-            gate.address,
-            "/k",
-            &format!("host: kept\n{field}"),
-        ));
+        for to in [gate.address, gate.near] {
+            assert_only_forgeries_are_removed(&get(to, "/k", &format!("host: kept\n{field}")));
+        }
     }
     assert!(get(gate.address, "/k", "host: a\nx-forwarded-host: kept:81").contains("kept:81"));
     assert_only_forgeries_are_removed(&get(gate.address, "http://forged@kept/k", "host: a/forged"));
@@ -114,13 +118,15 @@ fn a_forged_marker_reaches_no_server_in_any_spelling() {
         format!("{forged}transfer-encoding: chunked\r\ntrailer: {}\r\n", MARKERS.join(","));
     for scheme in ["http", "grpc"] {
         let gate = Gate::start(scheme);
-        for seen in [
-            send(gate.address, "GET /k", &forged, ""),
-            send(gate.address, "GET /k", &upgrade, ""),
-            send(gate.address, "POST /k", &chunked, &format!("1\r\na\r\n0\r\n{forged}\r\n")),
-            gate.runtime.block_on(forge_by_http2(gate.address)),
-        ] {
-            assert_only_forgeries_are_removed(&seen);
+        for to in [gate.address, gate.near] {
+            for seen in [
+                send(to, "GET /k", &forged, ""),
+                send(to, "GET /k", &upgrade, ""),
+                send(to, "POST /k", &chunked, &format!("1\r\na\r\n0\r\n{forged}\r\n")),
+                gate.runtime.block_on(forge_by_http2(to)),
+            ] {
+                assert_only_forgeries_are_removed(&seen);
+            }
         }
     }
 }

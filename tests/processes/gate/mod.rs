@@ -19,6 +19,7 @@ mod paused_sockets;
 mod store;
 mod defaults;
 mod ended_proxies;
+mod backhaul;
 #[cfg(target_os = "linux")]
 mod losses;
 #[cfg(target_os = "linux")]

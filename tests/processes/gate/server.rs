@@ -147,6 +147,7 @@ impl Server {
             .route("/{key}/flood", any(flood))
             .route("/{key}/poll", any(poll))
             .route("/{key}/room", any(room))
+            .route("/{key}/slow-room", any(slow_room))
             .route("/{key}/socket", any(socket))
             .layer(from_fn_with_state(Arc::clone(&shared), add_mark))
             .route(HOOK, handlers.layer(DefaultBodyLimit::disable()));
@@ -482,6 +483,16 @@ async fn room(
         }
     });
     switch_protocols()
+}
+
+/// Accepts that WebSocket once the test ends the work.
+async fn slow_room(
+    shared: State<Arc<Shared>>,
+    Path(key): Path<String>,
+    request: Request,
+) -> Response {
+    slow(shared.clone(), Path(key.clone())).await;
+    room(shared, Path(key), request).await
 }
 
 fn switch_protocols() -> Response {

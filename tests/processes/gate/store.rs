@@ -14,11 +14,15 @@ use crate::gate::{CLOSE, EXCLUSIVE};
 
 /// Starts two gates with a store in a folder. The first has the key `ann`.
 fn start() -> (TempDir, Scene, Task, Task) {
+    start_with(&["--store"])
+}
+
+fn start_with(options: &[&str]) -> (TempDir, Scene, Task, Task) {
     let dir = tempfile::tempdir().unwrap();
     let mut scene = Scene::start(EXCLUSIVE);
     scene.store_url = Some(format!("sqlite:{}", path_in(dir.path(), "store")));
     assert!(scene.run("store bind rooms").contains("is bound"));
-    let (a, b) = scene.two_different_gates(&["--store"], &["--store"]);
+    let (a, b) = scene.two_different_gates(options, options);
     (dir, scene, a, b)
 }
 
@@ -46,6 +50,21 @@ fn acknowledged_writes_outlast_a_crash() {
     until("the latency", || {
         scene.run("explain rooms ann").contains("ok, saves take").then_some(())
     });
+}
+
+#[test]
+fn a_room_outlasts_a_socket_whose_handshake_ends_with_the_gate_that_forwards_it() {
+    let (_dir, scene, a, mut b) = start_with(&["--store", "--backhaul"]);
+    assert_eq!(add(a.address, "ann", "1"), "1");
+    let _player =
+        Caller::send(b.address, "/ann/slow-room", "connection: upgrade\r\nupgrade: websocket");
+    a.server.until_seen("slow ann");
+    b.agent.signal(Signal::KILL);
+    b.agent.ended();
+
+    a.server.finish_slow_request();
+    a.server.until_seen("closed ann");
+    assert_eq!((add(a.address, "ann", "2"), saved(&scene)), ("12".to_owned(), "12".to_owned()));
 }
 
 #[test]

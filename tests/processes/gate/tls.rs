@@ -13,8 +13,10 @@ use rustix::process::Signal;
 use crate::gate::carry::add;
 use crate::gate::keyed_server::KeyedServer;
 use crate::gate::server::{HOOK, HookMode, Server};
-use crate::gate::{CARRY, REGISTERED};
-use crate::guarded_cluster::{GuardedCluster, assert_refuses_strangers, until_served, words};
+use crate::gate::{CARRY, CLOSE, REGISTERED};
+use crate::guarded_cluster::{
+    GuardedCluster, ask_with_header, assert_refuses_strangers, until_served, words,
+};
 
 impl GuardedCluster {
     /// Starts a gate. Returns it with its address, and with that of its server.
@@ -85,6 +87,37 @@ fn other_services_and_proxies_learn_that_a_gate_demands_certificates() {
     let mut caller = KeyedServer::spawn("caller", &[&cluster.variables()[..], &other_job].concat());
     caller.agent.event(REGISTERED, &[]);
     assert_eq!(caller.server.call("/client", "ann"), "xy");
+}
+
+#[test]
+fn only_a_proxy_or_another_gate_may_name_a_user() {
+    let cluster = GuardedCluster::start();
+    let [(_far, far, _far_server), (_near, near, near_server)] = ["far", "near"].map(|name| {
+        let options = ["--state=rebuild", "--backhaul", "--name", name];
+        let (mut agent, gate, server) = cluster.gate_with("mutual", Ipv4Addr::LOCALHOST, &options);
+        let server = Server::start(server, HookMode::Works);
+        agent.event(REGISTERED, &[]);
+        (agent, gate, server)
+    });
+    let drain = words(&["task", "drain", "near", "--wait"], &cluster.options);
+    assert!(run_with(&drain, "").status.success());
+
+    for gate in [far, near] {
+        until_served(gate, Some("ann"));
+        assert_refuses_strangers(gate);
+        for (caller, header, status, shown) in [
+            ("ann", "mandoline_subject: bob", 403, "permission `proxy`"),
+            ("ann", "mandoline-hops: 0", 403, "mandoline-hops"),
+            ("ann", "via: 1.1 mandoline-forged", 200, "mandoline-gate-key: ann"),
+            ("node", "mandoline-subject: bob", 200, "mandoline-subject: bob"),
+        ] {
+            let response =
+                ask_with_header(gate, Some(caller), "ann", &format!("{CLOSE}\r\n{header}"));
+            let has_status = response.starts_with(&format!("HTTP/1.1 {status}"));
+            assert!(has_status && response.contains(shown), "{caller} {header}: {response}");
+        }
+    }
+    assert_eq!(near_server.events(), [""; 0]);
 }
 
 #[test]

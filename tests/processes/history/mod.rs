@@ -291,6 +291,8 @@ fn start_task(
                 mandoline(&["agent", "--insecure", "--job", "counters", "--name", &name]);
             task.args(["--gate", &address, "--key", "path:1", "--hook", "/_keys", "--store"]);
             task.args(["--", "node"]).arg(repository_path("tests/processes/history/lists.mjs"));
+            // Keys move between servers with and without versions, and one has a Unix socket.
+            task.args(&["inline", "{socket}"][..host - TASKS[0]]);
             task.env("MANDOLINE_STORE", &database.url);
             task
         }

@@ -19,6 +19,7 @@ use mandoline_core::caller::retry::INCONCLUSIVE_PAUSE;
 use mandoline_core::model::answers::{self, AnswerKind};
 use mandoline_upstream::dial::{ConnectError, HttpVersion};
 use mandoline_upstream::llm::first_token::has_no_token;
+use mandoline_upstream::trace_context::TraceContext;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
@@ -28,7 +29,6 @@ use crate::own_responses::proxy_error::ProxyError;
 use crate::stages::forward::message::{self, ForwardedRequest, UpstreamResponse};
 use crate::stages::forward::response_timeout::wait_for_response;
 use crate::stages::forward::retry::AttemptError;
-use crate::trace::TraceContext;
 use crate::upstreams::pool::fate::Fate;
 use crate::upstreams::pool::upstream::{
     Checkout, ExchangeError, ResponseBody, TaskResponse, Upstream,

@@ -17,6 +17,7 @@ use mandoline::{Utilisation, retry};
 use mandoline_core::caller::retry::Idempotence;
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_upstream::request_head::is_host;
+use mandoline_upstream::trace_context::TraceContext;
 use tokio::time::Instant;
 
 use crate::identity::header_rewrite::RequestValues;
@@ -28,7 +29,6 @@ use crate::own_responses::proxy_error::ProxyError;
 use crate::stages::forward::retry::AttemptError;
 use crate::stages::incoming_request::Admitted;
 use crate::stages::upgrade::task_accepts;
-use crate::trace::TraceContext;
 use crate::upstreams::pool::upstream::{Checkout, ResponseBody, TaskResponse};
 use crate::upstreams::target::{NextHop, RequestTarget};
 use crate::workers::{Worker, WorkerSetup};

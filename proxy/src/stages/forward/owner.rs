@@ -337,8 +337,11 @@ impl OwnerSearch<'_> {
     /// Records the end of an attempt.
     fn record_attempt_end(
         &mut self,
-        outcome: Result<UpstreamResponse, AttemptError>,
+        mut outcome: Result<UpstreamResponse, AttemptError>,
     ) -> Result<UpstreamResponse, AttemptError> {
+        if let Ok((response, _)) = &mut outcome {
+            self.exchange.take_waits(response.headers_mut());
+        }
         self.exchange.end_attempt();
         match (&mut self.exchange.llm, &outcome) {
             (Some(llm), Ok((response, _))) => {

@@ -13,7 +13,7 @@ use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use tower::Service;
 
-use crate::http::connect::{DemandsTls, TaskConnector, connector, connector_http2};
+use crate::http::connect::{Close, DemandsTls, TaskConnector, connector, connector_http2};
 use crate::http::forwarding::{HeldBody, hold_body};
 use crate::http::http2::{BUFFER_BYTES, Http2Connections, PendingResponse};
 use crate::http::replay::{BoxError, ReplayBody};
@@ -44,7 +44,12 @@ pub(in crate::http) struct TaskClients {
 
 impl TaskClients {
     pub(in crate::http) fn new(tls: Option<ForwardingTls>) -> Self {
-        let connector = TaskConnector::new(connector(CONNECT_TIMEOUT), tls.clone());
+        Self::with_close(tls, Close::Orderly)
+    }
+
+    /// `close` applies to the connections of HTTP/1.1.
+    pub(super) fn with_close(tls: Option<ForwardingTls>, close: Close) -> Self {
+        let connector = TaskConnector::new(connector(CONNECT_TIMEOUT), tls.clone()).closing(close);
         let mut builder = Client::builder(TokioExecutor::new());
         builder
             .pool_timer(TokioTimer::new())

@@ -7,24 +7,12 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
-use hyper_util::rt::TokioIo;
+use hyper_util::client::legacy::connect::{Connected, Connection};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
-use tower::util::MapResponse;
-
-/// A connector for [`UpstreamSocket`]s.
-pub type UpstreamConnector =
-    MapResponse<HttpConnector, fn(TokioIo<TcpStream>) -> TokioIo<UpstreamSocket>>;
-
-/// Makes a connector whose connections keep early responses.
-pub fn keep_early_responses(connector: HttpConnector) -> UpstreamConnector {
-    MapResponse::new(connector, |io| TokioIo::new(io.into_inner().into()))
-}
 
 /// A connection to a server.
 #[derive(Debug)]
-pub struct UpstreamSocket<S = TcpStream> {
+pub struct UpstreamSocket<S> {
     stream: S,
     /// The error of a write, until a read has returned it.
     failed_write: Option<io::Error>,

@@ -8,6 +8,6 @@ mod head;
 mod expect;
 mod early_response;
 
-pub use early_response::{UpstreamConnector, UpstreamSocket, keep_early_responses};
+pub use early_response::UpstreamSocket;
 pub use expect::{CONTINUE_TIMEOUT, HeldBody, hold_body};
 pub use head::{NextHop, asked_upgrade, join_cookies, join_lines, prepare_request};
