@@ -2,16 +2,15 @@
 //
 //   cd tests/rooms && npm install && MANDOLINE_BIN=../../target/release/mandoline node measure.mjs NAME
 //
-// `hop` and `keys` need wrk, and `hop` also nginx. `storm` and `sockets` need a limit of 20,000 open files.
+// `keys` needs wrk. `storm` and `sockets` need a limit of 20,000 open files.
 
 import { execFileSync } from "node:child_process";
 import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 import WebSocket from "ws";
-import { PROGRAM } from "../node/process.mjs";
 import { until } from "../node/wait.mjs";
-import { file, freeAddress, withCluster } from "./cluster.mjs";
+import { file, withCluster } from "./cluster.mjs";
 
 const ECHO = file("echo.mjs");
 const GATE = { gate: ["--key", "path:0", "--hook", "/_unload"] };
@@ -68,28 +67,8 @@ async function fill(proxies, rooms, burst) {
 }
 
 function wrk(address, ...options) {
-  const report = execFileSync("wrk", ["-t1", "--latency", ...options, `http://${address}/room`], { encoding: "utf8" });
-  const [, median, unit] = report.match(/50%\s+([\d.]+)(\w+)/);
-  const failed = /Non-2xx|Socket errors/.test(report);
-  return { requests: Number(report.match(/(\d+) requests/)[1]), p50_us: median * (unit === "ms" ? 1000 : 1), failed };
-}
-
-/** Starts nginx before a server, with kept connections and the headers that a sidecar sets. */
-async function nginx(cluster, server) {
-  const [address, config] = [await freeAddress(), join(cluster.folder, "nginx.conf")];
-  const headers = "proxy_set_header Host $host; proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;";
-  const pass = `proxy_pass http://app; proxy_http_version 1.1; proxy_set_header Connection ""; ${headers}`;
-  const http = `access_log off; upstream app { server ${server}; keepalive 64; }`;
-  const site = `server { listen ${address}; location / { ${pass} } }`;
-  writeFileSync(config, `daemon off; master_process off; pid ${config}.pid; events {} http { ${http} ${site} }`);
-  return Object.assign(cluster.spawn("nginx", ["nginx", "-e", "stderr", "-c", config]), { address });
-}
-
-async function poolProxy(cluster, server) {
-  const [address, admin, config] = [await freeAddress(), await freeAddress(), join(cluster.folder, "proxy.json")];
-  const settings = { listen: address, admin, routes: [{ pool: "app" }], pools: { app: { servers: [server] } } };
-  writeFileSync(config, JSON.stringify(settings));
-  return Object.assign(cluster.spawn("proxy", [PROGRAM, "proxy", "--config", config]), { address });
+  const report = execFileSync("wrk", ["-t1", ...options, `http://${address}/room`], { encoding: "utf8" });
+  return { requests: Number(report.match(/(\d+) requests/)[1]), failed: /Non-2xx|Socket errors/.test(report) };
 }
 
 const MEASURES = {
@@ -148,31 +127,6 @@ const MEASURES = {
         all_back_s: (back - began) / 1000,
         agent_ended_s: (stopped - began) / 1000,
         other_moves_in_two_minutes: (await cluster.moves(began)).filter((move) => move.reason !== "drain").length,
-      };
-    }),
-
-  /** Requests to one server, in turns: through its gate, through nginx as a sidecar, and through a proxy. */
-  hop: () =>
-    withCluster(EXCLUSIVE, async (cluster) => {
-      const gate = await cluster.server("a", ECHO, GATE);
-      const hops = { gate, nginx: await nginx(cluster, gate.server), proxy: await poolProxy(cluster, gate.server) };
-      for (const { address } of Object.values(hops)) {
-        await until(address, async () => (await fetch(`http://${address}/room`)).ok);
-      }
-      const cpuMicros = (hop) => {
-        const before = cpuSeconds(hop);
-        const { requests, failed } = wrk(hop.address, "-c32", "-d2s");
-        if (failed) throw new Error(`requests to ${hop.address} have failed`);
-        return ((cpuSeconds(hop) - before) * 1e6) / requests;
-      };
-      const each = (read) => Object.fromEntries(Object.entries(hops).map(([name, hop]) => [name, read(hop, name)]));
-      const rounds = Array.from({ length: 9 }, () => each(cpuMicros));
-      const median = (read) => rounds.map(read).sort((a, b) => a - b)[4];
-      const alone = (address) => wrk(address, "-c1", "-d3s").p50_us;
-      return {
-        cpu_us: each((_, name) => median((round) => round[name])),
-        gate_ratio_nginx: median((round) => round.gate / round.nginx),
-        p50_us: { direct: alone(gate.server), ...each((hop) => alone(hop.address)) },
       };
     }),
 

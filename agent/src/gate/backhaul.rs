@@ -150,8 +150,8 @@ pub(super) fn refusal_in(error: GateError) -> Result<Rejection, GateError> {
     }
 }
 
-/// The gate has moved the request's host into `Host`, or has removed an empty one. The owner demands
-/// that header with HTTP/1.1, and an equal authority with HTTP/2.
+/// The gate has moved the request's host into `Host`, or has removed an empty one. The owner
+/// demands that header with HTTP/1.1, and an equal authority with HTTP/2.
 fn restore_host(head: &mut Parts) {
     if head.version != Version::HTTP_2 {
         head.headers.entry(HOST).or_insert(HeaderValue::from_static(""));

@@ -68,7 +68,9 @@ impl ResponseVersions {
 
     pub(super) fn keep_offer(&self, key: &str, offer: Offer) {
         self.with(key, |it| {
-            it.offer = (offer.version == it.highest).then_some(offer).or_else(|| it.offer.take())
+            if offer.version == it.highest {
+                it.offer = Some(offer);
+            }
         });
     }
 

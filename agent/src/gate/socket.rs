@@ -13,7 +13,6 @@ use std::task::{self, Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use mandoline::key_engine::PauseEnd;
@@ -44,7 +43,7 @@ type ServerOutput = Either<
 /// side, so the hook comes after the socket's last message.
 pub(super) async fn carry_socket(caller: OnUpgrade, server: OnUpgrade, admission: Admission) {
     // This owns the server's connection, which must stay open until a handshake is undone.
-    let mut handshake = pin!(join(caller, server));
+    let mut handshake = pin!(async { tokio::join!(caller, server) });
     let (caller, server) = tokio::select! {
         biased;
         both = &mut handshake => both,

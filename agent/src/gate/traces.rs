@@ -36,7 +36,9 @@ struct OpenWait<'a> {
 /// The contexts of each key's requests in flight. One call of the hook may serve several requests,
 /// but can have only one parent, so it gets the newest.
 #[derive(Clone, Default)]
-pub(super) struct KeyContexts(Arc<Mutex<HashMap<Arc<str>, Vec<Arc<RequestContext>>>>>);
+pub(super) struct KeyContexts(Arc<Mutex<HashMap<Arc<str>, ContextList>>>);
+
+type ContextList = Vec<Arc<RequestContext>>;
 
 struct RequestContext {
     parent: TraceContext,

@@ -225,7 +225,7 @@ impl Report {
     /// Returns a function that estimates the loads of slices, which have to come in rising order.
     /// It returns `None` if the report does not cover all of a slice. If a reported slice has been
     /// split since, its hot keys count where they lie, and the rest is assumed to lie evenly.
-    pub(crate) fn load_cursor(&self) -> impl FnMut(Slice) -> Option<Load> {
+    pub fn load_cursor(&self) -> impl FnMut(Slice) -> Option<Load> {
         let mut from = 0;
         move |slice| {
             let is_before = |(part, _): &&(Slice, Load)| part.last() < slice.first();

@@ -65,7 +65,7 @@ pub(crate) trait BulkStatements: Sync {
     ) -> Result<(), Error>;
 }
 
-/// Returns the statement of `page_end`, which is the same in both databases. It needs only the index.
+/// Returns the statement of `page_end` for both databases. It needs only the index.
 pub(crate) fn page_end_query() -> String {
     format!(
         "WITH page AS (

@@ -116,7 +116,7 @@ pub async fn open_socket(endpoint: &Endpoint) -> io::Result<Socket> {
         Endpoint::Unix(path) => loop {
             match UnixStream::connect(path).await {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    sleep(FULL_QUEUE_PAUSE).await
+                    sleep(FULL_QUEUE_PAUSE).await;
                 }
                 connected => return connected.map(Either::Right),
             }
@@ -210,7 +210,7 @@ impl TaskSocket {
     }
 }
 
-/// The pause after a Unix socket had no room for a connection. A busy server takes many in this time.
+/// The pause after a Unix socket had no room for a connection. A server takes many in this time.
 const FULL_QUEUE_PAUSE: Duration = Duration::from_millis(20);
 /// The idle time before the first keepalive probe.
 const KEEPALIVE: Duration = Duration::from_secs(60);

@@ -133,7 +133,7 @@ impl ControlPlane {
         living
             .flat_map(|report| {
                 let parts = report.slices.iter().filter_map(move |(part, _)| part.overlap(slice));
-                parts.filter_map(|part| report.load_of(part))
+                parts.filter_map(report.load_cursor())
             })
             .sum()
     }

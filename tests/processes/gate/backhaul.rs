@@ -154,9 +154,10 @@ fn two_gates_that_each_take_the_other_for_the_owner_give_up_and_name_the_cause()
     let response =
         until("the pins", || ask(first, "GET", "/bob/ann", "").filter(|it| it.status != 200));
     assert!(response.status == 503 && response.body.contains("no task accepted"), "{response:?}");
+    let mut callers = Vec::new();
     until("the alarm", || {
-        let has_alarm = scene.run("check").contains("callers_misroute");
-        has_alarm.then_some(()).or_else(|| ask(first, "GET", "/bob/ann", "").and(None))
+        callers.push(Caller::send(first, "/bob/ann", CLOSE));
+        scene.run("check").contains("callers_misroute").then_some(())
     });
     b.event("Caller keeps sending keys of other tasks", &[("key", "path:1")]);
 }

@@ -44,7 +44,7 @@ impl Versions {
         self.is_order_unknown = version.is_none();
     }
 
-    /// Records that the row has the round's state. Returns true if no response has shown a later one.
+    /// Records that the row has the round's state. Returns true if no response shows a later one.
     pub(super) fn end_round(&mut self) -> bool {
         self.saved = self.exported.take();
         self.saved >= self.highest
