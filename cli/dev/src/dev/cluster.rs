@@ -32,7 +32,7 @@ impl DevCluster {
         let tasks = DevTasks::start(&plane.job, &plane.client.addresses, args.tasks)?;
         wait_for(plane.newest.served_by(args.tasks.into()), "some slices have no task yet").await?;
         // The sample is a cache, so a key that still moved would lose the user's first value.
-        plane.until_keys_are_spread().await;
+        plane.until_keys_rest().await;
         let route = DevRoute {
             key: KeyFrom::path(1),
             new_key: false,

@@ -11,7 +11,7 @@ use mandoline_core::model::spec::JobSpec;
 use mandoline_core::model::user_error::UserError;
 use mandoline_distributor::connect::Connector;
 use mandoline_proto::pb;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::dev::DevArgs;
 use crate::dev::data_dir::DataDir;
@@ -61,6 +61,16 @@ impl ControlPlane {
     /// passes them on as the others join. Meanwhile, a key may move between two requests.
     pub(crate) async fn until_keys_are_spread(&self) {
         timeout(SPREAD_TIMEOUT, self.newest.evenly_spread()).await.ok();
+    }
+
+    /// Does the same for tasks that get no requests yet, so nothing holds their moves up. On a busy
+    /// machine those take longer, and this waits for as long as they go on.
+    pub(crate) async fn until_keys_rest(&self) {
+        tokio::select! {
+            () = self.newest.evenly_spread() => {}
+            () = self.newest.at_rest_for(SPREAD_TIMEOUT) => {}
+            () = sleep(START_WITHIN) => {}
+        }
     }
 
     /// Returns the churn since the job was created.

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use mandoline_core::model::assignment::Assignment;
 use mandoline_core::model::key_hash::SliceKey;
@@ -11,7 +12,7 @@ use mandoline_distributor::hub::Hub;
 use mandoline_plumbing::lock::lock;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 /// The newest assignment of a job, and earlier ones. Dropping it ends the tasks that feed it.
 #[derive(Debug)]
@@ -101,6 +102,17 @@ impl NewestAssignment {
         self.wait_for(|known| known.as_deref().is_some_and(is_evenly_spread)).await;
     }
 
+    /// Waits until no slice has moved for this long.
+    pub(crate) async fn at_rest_for(&self, time: Duration) {
+        let mut assignment = self.assignment.clone();
+        loop {
+            drop(assignment.wait_for(|known| !known.as_deref().is_some_and(is_moving)).await);
+            if timeout(time, assignment.changed()).await.is_err() {
+                return;
+            }
+        }
+    }
+
     /// Waits until every task has left.
     pub(crate) async fn without_tasks(&self) {
         self.wait_for(|known| known.as_ref().is_none_or(|known| known.tasks.is_empty())).await;
@@ -120,8 +132,11 @@ impl NewestAssignment {
 fn is_evenly_spread(assignment: &Assignment) -> bool {
     let shares = assignment.key_shares();
     let mean = shares.iter().sum::<f64>() / shares.len() as f64;
-    let is_moving = assignment.slices.iter().any(|(_, assigned)| assigned.transit.is_some());
-    !is_moving && shares.iter().all(|share| *share >= EVEN_FROM * mean)
+    !is_moving(assignment) && shares.iter().all(|share| *share >= EVEN_FROM * mean)
+}
+
+fn is_moving(assignment: &Assignment) -> bool {
+    assignment.slices.iter().any(|(_, assigned)| assigned.transit.is_some())
 }
 
 /// Keys count as evenly spread if each task has at least this fraction of the mean share. In a job
