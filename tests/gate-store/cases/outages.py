@@ -29,7 +29,7 @@ def minute_outage(service: Service, history: History) -> None:
             time.sleep(1)
         assert "PostgreSQL" in service.tasks()["a"]["store"]["problem"]
         assert service.metric("a", "agent_store_failures_total") > 0
-        failures = set(history.failures)
+        failures = list(history.failures)
         service.database.start()
         history.until_progress(*written, "new")
 
