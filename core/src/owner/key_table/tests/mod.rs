@@ -5,3 +5,4 @@ mod transcripts;
 mod store_transcripts;
 mod model;
 mod seeded;
+mod offers;
