@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from mandoline_sharding import Clerk
-from uhashring import HashRing  # type: ignore[import-untyped]
+from uhashring import HashRing  # type: ignore[import-untyped, import-not-found, unused-ignore]
 
 
 def measure(find: Callable[[str], str], keys: list[str], tasks: int) -> float:
