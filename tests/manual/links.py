@@ -15,8 +15,6 @@ MENTION = re.compile(r"://\S+|\b(docs/[\w/.-]+\.md(?:#[\w-]+)?)")
 
 # Released programs and their Prometheus rules print these links, so they must keep working.
 RELEASED_PAGES = "examples.md fencing.md kubernetes.md proxy.md proxy/scripts.md proxy/shield.md"
-# They also print these. The text is on other pages, so each only links there, and the contents leave it out.
-SIGNPOSTS = "grpc.md job-spec.md keys.md rooms.md your-proxy.md"
 RELEASED_ALARMS = """
     access_file_invalid access_files_differ assigners_absent callers_lag callers_misroute certificate_expires clocks_differ
     configuration_rejected descriptors_nearly_used disk_nearly_full disk_slow documents_rejected keys_quarantined
@@ -38,7 +36,7 @@ def broken_links() -> Iterator[str]:
             yield f"{location}: {path} has no heading for #{anchor}"
 
     listed = {resolve(CONTENTS, link).partition("#")[0] for _, link in links(CONTENTS)}
-    for page in sorted(headings.keys() - listed - {CONTENTS, *(f"docs/{page}" for page in SIGNPOSTS.split())}):
+    for page in sorted(headings.keys() - listed - {CONTENTS}):
         if page.startswith("docs/") and not page.startswith("docs/internals/"):
             yield f"{CONTENTS}: {page} is not listed"
 
@@ -54,7 +52,7 @@ def all_links(files: list[str]) -> Iterator[tuple[str, str]]:
             for found in MENTION.finditer((ROOT / file).read_text(errors="replace")):
                 if found[1]:
                     yield f"{file}:{line_of(found)}", found[1]
-    for page in f"{RELEASED_PAGES} {SIGNPOSTS}".split():
+    for page in RELEASED_PAGES.split():
         yield "a released program", f"docs/{page}"
     for alarm in RELEASED_ALARMS.split():
         yield "a released Prometheus rule", f"docs/operations.md#{alarm}"

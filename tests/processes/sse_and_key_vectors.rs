@@ -346,7 +346,7 @@ fn vectors() -> Value {
         json!({ "parts": [hex(a.as_bytes()), hex(b.as_bytes())], "slice_key": slice_key })
     });
     json!({
-        "about": "where keys land: docs/keys.md",
+        "about": "where keys land: docs/client-protocols.md#how-a-key-is-hashed",
         "hash": "XXH3-64, seed 0",
         "joined": joined,
         "prefixes": prefixes,
