@@ -1,4 +1,4 @@
-"""What a reader does in Simulate your load, and what the text promises."""
+"""What a reader does in Simulate your load and in Simulations, and what the text promises."""
 
 from markdown import blocks
 from reader import Reader, expect
@@ -25,6 +25,8 @@ def simulator(reader: Reader) -> None:
     reader.follow("--trace")
     expect(report.read_text(), "access.log on 5 tasks", r'\\"u1\\" is hot')
 
+
+def simulations(reader: Reader) -> None:
     expect(reader.follow("--plot"), "^mandoline ", "^ring ", "^  P99 ")
     expect((reader.folder / "out.svg").read_text(), "^<svg")
     expect(reader.follow("sim changes"), "^grow-zipf ", "^spike ")
@@ -34,6 +36,7 @@ def simulator(reader: Reader) -> None:
 
 TESTS = [
     Test(simulator, "manual", [PAGE]),
+    Test(simulations, "manual", ["docs/internals/simulations.md"]),
 ]
 
 OTHERS: list[Other] = []
