@@ -88,8 +88,12 @@ OTHERS = [
     # The step `library`.
     Other(LIBRARY, "# Cargo.toml", "tests/program/build"),
     Other(LIBRARY, "src/main.rs", "tests/program/build"),
-    Other(LIBRARY, "cargo build", "tests/program/carts"),
+    Other(LIBRARY, "--shuffle", "tests/program/carts", by="cargo build"),
     Other(LIBRARY, "$ curl -d apples", "tests/program/carts"),
+    Other(LIBRARY, "src/bin/timers.rs", "tests/program/build"),
+    Other(LIBRARY, "rm -f mandoline-dev.sqlite", "tests/program/timers"),
+    Other(LIBRARY, "$ curl -X POST http://127.0.0.1:8080/timers/", "tests/program/timers"),
+    Other(LIBRARY, "$ curl http://127.0.0.1:8080/timers/", "tests/program/timers"),
     Other(LIBRARY, "hyper-util = ", "tests/program/build"),
     Other(LIBRARY, "use axum::{body::Body, http::Request};", "tests/program/snippets.rs"),
     Other(LIBRARY, "reqwest = ", "tests/program/build"),
