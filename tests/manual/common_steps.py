@@ -20,5 +20,5 @@ def expect_read_only(reader: Reader, key: str, count: int) -> None:
 
 
 def save_counter(reader: Reader) -> None:
-    (counter,) = (block for block in blocks("docs/keep-state.md") if block.text.startswith("// counter.mjs"))
+    (counter,) = (block for block in blocks("docs/hook.md") if block.text.startswith("// counter.mjs"))
     (reader.folder / "counter.mjs").write_text(counter.text)

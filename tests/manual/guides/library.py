@@ -1,4 +1,4 @@
-"""What a reader does in the guides to the library and the store, and what the text promises."""
+"""What a reader does in the guides to the library, and what the text promises."""
 
 import os
 import re
@@ -12,7 +12,6 @@ from test_kinds import Other, Test
 
 LIBRARY = "docs/library.md"
 REFERENCE = "docs/library-reference.md"
-STORE = "docs/store.md"
 
 
 def library(reader: Reader) -> None:
@@ -38,31 +37,6 @@ def check_test_is_doctest(text: str) -> None:
     assert "assert_eq!" in body and body in comments, f"the example of `add_keyed` does not have:\n{body}"
 
 
-def store_behind_a_gate(reader: Reader) -> None:
-    reader.follow("createServer")
-    dev = reader.take("mandoline dev").text
-    start_dev(reader, dev)
-    expect(reader.run("cat ../dev"), "job app on 3 of your servers", "proxy +http://127.0.0.1:8080")
-
-    counts = reader.follow("for n in")
-    expect(counts, "^1 from process", "^2 from process", r"^3 from process \d+$")
-
-    # The reader replaces the page's process id by the last one in the output.
-    owner = counts.split()[-1]
-    after_crash = reader.run(re.sub(r"-KILL \d+", f"-KILL {owner}", reader.take("kill -KILL").text))
-    expect(after_crash, rf"^3 from process (?!{owner}$)\d+$")
-
-    # `dev` exits with 1 if it is stopped before it has replaced the dead server.
-    reader.wait_until("grep -q 'starts again' ../dev && [ $(mandoline task list app | grep -c ' serving ') = 3 ]")
-    reader.run("kill -INT $!; wait $!; rm ../dev")
-    start_dev(reader, dev)
-    expect(reader.follow("-X POST"), "^4 from process")
-
-    expect(reader.follow("store delete"), '^{"count":4}$')
-    expect(reader.run("curl -fsS http://127.0.0.1:8080/ann"), "^0 from process")
-    reader.run("kill -INT $!; wait $!")
-
-
 def auction(reader: Reader) -> None:
     # The step has built the example.
     reader.take("cargo build --example auction")
@@ -81,7 +55,6 @@ def auction(reader: Reader) -> None:
 TESTS = [
     Test(auction, "auction", ["docs/auction.md"]),
     Test(library, "manual", [LIBRARY]),
-    Test(store_behind_a_gate, "rooms", [STORE]),
 ]
 
 OTHERS = [
@@ -104,11 +77,6 @@ OTHERS = [
     Other(REFERENCE, 'Clerk::builder("kv")', "tests/program/snippets.rs"),
     Other(REFERENCE, "let target = clerk.route(", "tests/program/snippets.rs"),
     Other(REFERENCE, "let guard = slicelet.acquire(", "tests/program/snippets.rs"),
-    Other(STORE, "# Cargo.toml", "tests/program/build"),
-    Other(STORE, "src/main.rs", "tests/program/build"),
-    Other(STORE, "cargo build", "tests/program/counters"),
-    Other(STORE, "$ for n in", "tests/program/counters"),
-    Other(STORE, "$ kill -KILL", "tests/program/counters"),
     # A test of the library's documentation.
     Other("docs/state-transfer.md", "impl State", "router-lib/src/transfer/mod.rs", by='state-transfer.md")]'),
 ]
