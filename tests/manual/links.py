@@ -12,6 +12,8 @@ from markdown import ROOT, anchors, line_of, links
 CONTENTS = "docs/README.md"
 # A comment or a message names a page by its path from the root. The first branch skips the pages of other sites.
 MENTION = re.compile(r"://\S+|\b(docs/[\w/.-]+\.md(?:#[\w-]+)?)")
+# These name the pages of a released manual.
+ABOUT_RELEASES = ("tests/stored/", "tests/update/breaks.txt")
 
 # Released programs and their Prometheus rules print these links, so they must keep working.
 RELEASED_PAGES = "examples.md fencing.md kubernetes.md proxy.md proxy/scripts.md proxy/shield.md"
@@ -48,7 +50,7 @@ def all_links(files: list[str]) -> Iterator[tuple[str, str]]:
             for line, link in links(file):
                 if not re.match(r"[a-z]+:", link):
                     yield f"{file}:{line}", resolve(file, link)
-        elif not file.startswith("tests/stored/") and (ROOT / file).is_file():
+        elif not file.startswith(ABOUT_RELEASES) and (ROOT / file).is_file():
             for found in MENTION.finditer((ROOT / file).read_text(errors="replace")):
                 if found[1]:
                     yield f"{file}:{line_of(found)}", found[1]
