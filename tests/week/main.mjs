@@ -31,6 +31,7 @@ const USAGE = `usage: tests/week/run PROGRAM [OPTIONS]   tests a build of mandol
   --examples FOLDER       add the applications carts and grpc-carts from these built examples; not with --ring
   --postgres FOLDER       add ${storedApplications.map((it) => it.name).join(", ")}, and with --examples stored-counter.
                           Their store is a PostgreSQL server from the programs in this folder; not with --ring
+  --long-answers SECONDS  let the long answers of each chat take this long, to compare two chats
   --units FOLDER          take the settings from these units [default: deploy/systemd]
   --keep                  keep the logs even if the week passes`;
 
@@ -43,6 +44,7 @@ const { values: options, positionals } = parseArgs({
     applications: { type: "string" },
     examples: { type: "string" },
     postgres: { type: "string" },
+    "long-answers": { type: "string" },
     units: { type: "string" },
     keep: { type: "boolean" },
     help: { type: "boolean" },
@@ -51,6 +53,8 @@ const { values: options, positionals } = parseArgs({
 if (options.help || positionals.length !== (options.ring ? 0 : 1)) exitWithUsage();
 if (options.ring && (options.examples || options.postgres || options.backhaul)) exitWithUsage();
 if (options.backhaul && options.examples) exitWithUsage();
+const longAnswerSeconds = options["long-answers"] === undefined ? undefined : Number(options["long-answers"]);
+if (longAnswerSeconds !== undefined && !(Number.isInteger(longAnswerSeconds) && longAnswerSeconds > 0)) exitWithUsage();
 const examples = options.examples && resolve(options.examples);
 const linked = examples ? [...cartServices(examples), storedCounter(examples)] : [];
 const postgres = options.postgres ? new Postgres(resolve(options.postgres)) : undefined;
@@ -58,17 +62,17 @@ const available = [...APPLICATIONS, ...linked, ...storedApplications].filter((it
 const applications = choose(available, options.applications);
 const units = resolve(options.units ?? fileURLToPath(new URL("../../deploy/systemd", import.meta.url)));
 const Cluster = options.backhaul ? Backhaul : Mandoline;
-const router = options.ring ? new Ring() : new Cluster(resolve(positionals[0]), units, postgres?.url);
-const steps = choose(STEPS, options.steps).filter(
-  ({ needs }) => !needs || applications.some((it) => needs(it, router)),
-);
+const chosenSteps = choose(STEPS, options.steps);
+const settings = { storeUrl: postgres?.url, hasLowKeyLimits: chosenSteps.some((it) => it.fillsGates) };
+const router = options.ring ? new Ring() : new Cluster(resolve(positionals[0]), units, settings);
+const steps = chosenSteps.filter(({ needs }) => !needs || applications.some((it) => needs(it, router)));
 
 // The first process of a namespace gets only the signals that it handles.
 for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"]) process.on(signal, () => process.exit(1));
 const folder = mkdtempSync(join(tmpdir(), "week-"));
 process.chdir(folder);
 
-const hasPassed = await run(new Week(router, applications, postgres));
+const hasPassed = await run(new Week(router, applications, { postgres, longAnswerSeconds }));
 if (hasPassed && !options.keep) rmSync(folder, { recursive: true, maxRetries: 5 });
 else console.log(`\nthe logs are in ${folder}`);
 process.exit(hasPassed ? 0 : 1);

@@ -31,7 +31,7 @@ export const STEPS = [
   { name: "join", run: join, check: (week) => week.router.checkAlarm(false) },
   { name: "deploy", run: deploy, check: (week) => week.router.checkAlarm(false) },
   { name: "reload", run: reload, check: (week) => week.router.checkAlarm(false) },
-  { name: "crawler", run: crawl, check: (week) => week.router.checkAlarm(false) },
+  { name: "crawler", run: crawl, check: (week) => week.router.checkAlarm(false), fillsGates: true },
   { name: "absence", run: freeze, check: checkNoLoss },
   { name: "bad-release", run: deployBadRelease, check: checkNoLoss },
   { name: "store-away", run: drainWithoutStore, check: (week) => week.router.checkAlarm(false) },

@@ -78,6 +78,8 @@ export interface Step {
   /** If set, no long answer is under way during the step. */
   hasOnlyShortAnswers?: boolean;
   stopsAllServers?: boolean;
+  /** If set, the gates get a low limit on their keys for the whole week, so that the step can reach it. */
+  fillsGates?: boolean;
   /** If set, a gate ends without a drain, so the requests that it forwards to other gates may break. */
   breaksBackhaul?: boolean;
   /** If set, the step is left out unless an application meets this condition. */

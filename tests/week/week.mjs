@@ -27,11 +27,14 @@ export class Week {
   /**
    * @param {Router} router
    * @param {Application[]} applications
-   * @param {Postgres} [postgres] the database of the stored applications
+   * @param {object} settings
+   * @param {Postgres} [settings.postgres] the database of the stored applications
+   * @param {number} [settings.longAnswerSeconds] replaces the time that each chat chooses for itself
    */
-  constructor(router, applications, postgres) {
+  constructor(router, applications, { postgres, longAnswerSeconds }) {
     this.router = router;
     this.postgres = postgres;
+    this.longAnswerSeconds = longAnswerSeconds;
     this.applications = applications;
     this.clients = applications.flatMap((it) => KEYS.map((_, number) => new Client(this, it, number)));
   }

@@ -30,7 +30,8 @@ export async function converse(client, longAnswerSeconds) {
   // Each session begins with a short answer, so that it has something to lose. Every other
   // session stays with short ones, as the quiet neighbour of the busy keys.
   await say(client, 0);
-  if (client.number % 2 === 0 && client.week.allowsLongAnswers) await say(client, longAnswerSeconds);
+  const { week } = client;
+  if (client.number % 2 === 0 && week.allowsLongAnswers) await say(client, week.longAnswerSeconds ?? longAnswerSeconds);
 }
 
 /**

@@ -1,6 +1,6 @@
 // Three assigners, a proxy and an exclusive job for each application, and a gate for each server
 // that does not link the library. Each process gets its addresses and the variables of its unit,
-// and no other setting, except for a low limit on carried or stored keys.
+// and no other setting, except for a low limit on carried or stored keys in a week with the crawler.
 //
 // `Backhaul` puts nginx in the proxy's place, by overriding the protected members.
 
@@ -47,16 +47,18 @@ export class Mandoline {
   #program;
   #units;
   #storeUrl;
+  #hasLowKeyLimits;
 
   /**
    * @param {string} program
    * @param {string} units
-   * @param {string} [storeUrl]
+   * @param {{storeUrl?: string, hasLowKeyLimits: boolean}} settings
    */
-  constructor(program, units, storeUrl = "") {
+  constructor(program, units, { storeUrl = "", hasLowKeyLimits }) {
     this.#program = program;
     this.#units = units;
     this.#storeUrl = storeUrl;
+    this.#hasLowKeyLimits = hasLowKeyLimits;
   }
 
   /** @param {Server[]} servers */
@@ -241,8 +243,9 @@ export class Mandoline {
 
   /** @protected @param {Application} application */
   gateOptions({ isOnlyInMemory, isStored }) {
-    if (isStored) return ["--hook", "/_keys", "--max-keys", String(MAX_STORED_KEYS)];
-    if (isOnlyInMemory) return ["--hook", "/_keys", "--carry", "--max-keys", String(MAX_KEYS)];
+    const limit = this.#hasLowKeyLimits ? ["--max-keys", String(isStored ? MAX_STORED_KEYS : MAX_KEYS)] : [];
+    if (isStored) return ["--hook", "/_keys", ...limit];
+    if (isOnlyInMemory) return ["--hook", "/_keys", "--carry", ...limit];
     return ["--hook", "/_unload", "--state", "own"];
   }
 
