@@ -7,7 +7,7 @@ from test_kinds import Other, Test
 
 def reload(reader: Reader) -> None:
     save_counter(reader)
-    expect(reader.follow("--carry"), "^1$")
+    expect(reader.follow("--hook"), "^1$")
     expect(reader.follow("sed"), "^started the new server", "^the new server is healthy", "^reloaded in", "^visit 2$")
     expect(reader.follow("oops"), "^visit 3$")
     expect(reader.log.read_text(), r"^  \| Error: oops$", "^the old server serves on, and nothing is lost$")

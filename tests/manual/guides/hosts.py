@@ -1,4 +1,4 @@
-"""What a reader does in Install on hosts and in Installation and sizes, and what the text promises."""
+"""What a reader does in Install on hosts and in Installation, and what the text promises."""
 
 from common_steps import expect_greeting
 from reader import Reader, expect
@@ -15,7 +15,6 @@ def first_cluster(reader: Reader) -> None:
     output = reader.follow("mandoline status")
     expect_greeting(output)
     expect(output, "^n1 ", "^n2 ", "^n3 ", r"^kv-\d .* [45]\d\.\d$", r"^kv-\d .* [45]\d\.\d$")
-    expect(reader.follow("task drain"), "^task +kv-1 .* since ")
     reader.follow("kill")
     reader.wait_until('[ -z "$(jobs -pr)" ]')
 
@@ -37,6 +36,4 @@ OTHERS = [
     ),
     *(Other(HOSTS, words, "tests/systemd/services") for words in ["dpkg --install", "dpkg --purge"]),
     Other(HOSTS, "load_balancer:", "cli/tests/cli/setup_services.rs"),
-    # This is a measurement with 1,500 tasks, which the reader runs to size a machine.
-    Other("docs/installation.md", "mandoline-lab", None),
 ]

@@ -15,6 +15,7 @@ def kubernetes(reader: Reader) -> None:
     reader.follow("gates:")
     manifests = reader.run(render)
     expect(manifests, "^kind: StatefulSet\nmetadata:\n  name: rooms$")
+    expect(manifests, 'name: "rooms-store"')
     expect(manifests, "^ +routes:\n +- job: rooms$")
     reader.follow("agents:")
     expect(reader.run(render), "--endpoint-slices.*my-server")
@@ -35,7 +36,7 @@ def kubernetes(reader: Reader) -> None:
 
     (values,) = (block for block in blocks("docs/deploy.md") if "gates:" in block.text)
     (reader.folder / "values.yaml").write_text(values.text)
-    expect(reader.run(render), r"^ {8}- podSelector:\n +matchLabels: \{app: counters}", "- --carry$")
+    expect(reader.run(render), r"^ {8}- podSelector:\n +matchLabels: \{app: counters}", 'name: "counters-store"')
 
     (values,) = (block for block in blocks("docs/llm.md") if "pickers:" in block.text)
     (reader.folder / "values.yaml").write_text(values.text)
