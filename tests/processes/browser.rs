@@ -4,18 +4,22 @@ use std::fs;
 use std::net::SocketAddr;
 use std::process::Command;
 
+use mandoline_tests::command::assert_success;
 use mandoline_tests::http::ask;
-use mandoline_tests::paths::needed_path;
+use mandoline_tests::paths::{needed_path, path_in, tls_file};
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use serde_json::{Value, json};
+use tempfile::TempDir;
 
 /// A browser without a window.
 pub(crate) struct Browser {
     _driver: Process,
     address: SocketAddr,
     session: String,
+    /// Holds all that the browser writes. It is dropped after the driver.
+    _home: TempDir,
 }
 
 /// The browsers that tests know.
@@ -34,6 +38,35 @@ pub(crate) enum BrowserKind {
 impl Browser {
     /// Starts a browser.
     pub(crate) fn start(kind: BrowserKind) -> Self {
+        Self::start_in(kind, tempfile::tempdir().unwrap())
+    }
+
+    /// Starts a Chromium that trusts the certificate of the nodes, and shows that of a caller if it
+    /// has one. Needs `openssl`, and NSS's `certutil` and `pk12util`.
+    pub(crate) fn with_certificates(caller: Option<&str>) -> Self {
+        let home = tempfile::tempdir().unwrap();
+        let run = |program, args: &[&str]| {
+            assert_success(&Command::new(program).args(args).output().unwrap());
+        };
+        let folder = path_in(home.path(), ".pki/nssdb");
+        fs::create_dir_all(&folder).unwrap();
+        let database = format!("sql:{folder}");
+        run("certutil", &["-d", &database, "-N", "--empty-password"]);
+        let ca = tls_file("authority.pem");
+        run("certutil", &["-d", &database, "-A", "-n", "nodes", "-t", "C,,", "-i", &ca]);
+
+        if let Some(caller) = caller {
+            let certificate = tls_file(&format!("caller-{caller}.pem"));
+            let key = tls_file("caller.key");
+            let bundle = path_in(home.path(), "caller.p12");
+            let files = ["-in", &certificate, "-inkey", &key, "-out", &bundle];
+            run("openssl", &[&["pkcs12", "-export", "-passout", "pass:"][..], &files].concat());
+            run("pk12util", &["-d", &database, "-i", &bundle, "-W", ""]);
+        }
+        Self::start_in(BrowserKind::Chromium, home)
+    }
+
+    fn start_in(kind: BrowserKind, home: TempDir) -> Self {
         let variable = match kind {
             BrowserKind::Firefox => "MANDOLINE_GECKODRIVER",
             _ => "MANDOLINE_CHROMEDRIVER",
@@ -41,7 +74,7 @@ impl Browser {
         let program = needed_path(variable);
         let port = free_ports(1)[0];
         let mut command = Command::new(program);
-        command.arg(format!("--port={port}"));
+        command.arg(format!("--port={port}")).env("HOME", home.path()).env("TMPDIR", home.path());
         let driver = Process::spawn(command);
         let address = local(port);
         until("the driver to answer", || ask(address, "GET", "/status", ""));
@@ -50,7 +83,7 @@ impl Browser {
         let response: Value = serde_json::from_str(&response.body).unwrap();
         let session = response["value"]["sessionId"].as_str();
         let session = session.unwrap_or_else(|| panic!("{kind:?} did not start: {response}"));
-        Self { _driver: driver, address, session: session.to_owned() }
+        Self { _driver: driver, address, session: session.to_owned(), _home: home }
     }
 
     fn call(&self, method: &str, command: &str, body: &Value) -> Value {
@@ -64,6 +97,21 @@ impl Browser {
     /// Opens a page.
     pub(crate) fn open(&self, url: &str) {
         self.call("POST", "url", &json!({"url": url}));
+    }
+
+    pub(crate) fn reload(&self) {
+        self.call("POST", "refresh", &json!({}));
+    }
+
+    /// Returns the visible text of the page.
+    pub(crate) fn text(&self) -> String {
+        self.run("return document.body.innerText").as_str().unwrap().to_owned()
+    }
+
+    /// Inserts a text into the field that has the focus, as a paste does. Only Chromium can.
+    pub(crate) fn paste(&self, text: &str) {
+        let command = json!({"cmd": "Input.insertText", "params": {"text": text}});
+        self.call("POST", "goog/cdp/execute", &command);
     }
 
     pub(crate) fn title(&self) -> String {
@@ -158,6 +206,10 @@ fn capabilities(kind: BrowserKind) -> Value {
         BrowserKind::DarkChromium => arguments.push("--blink-settings=preferredColorScheme=0"),
         BrowserKind::ChromiumWithoutCookies => cookies = 2,
     }
-    let preferences = json!({"profile.default_content_setting_values.cookies": cookies});
+    let preferences = json!({
+        "profile.default_content_setting_values.cookies": cookies,
+        // Without this, Chromium would wait for its user to choose a client certificate.
+        "profile.content_settings.exceptions.auto_select_certificate": {"*,*": {"setting": {"filters": [{}]}}},
+    });
     json!({"goog:chromeOptions": {"args": arguments, "prefs": preferences}, "goog:loggingPrefs": {"browser": "SEVERE"}})
 }

@@ -88,3 +88,65 @@ fn a_large_run_says_what_it_has_summarised() {
     browser.until_shown("Rounds 898 to 900");
     assert_eq!(browser.errors(), Vec::<String>::new());
 }
+
+#[test]
+#[ignore = "needs browsers"]
+fn moves_at_a_gap_in_the_log_are_not_denied() {
+    let browser = Browser::start(BrowserKind::Chromium);
+    let folder = tempfile::tempdir().unwrap();
+    let mut trace = String::new();
+    for second in (0..60).chain(300..360) {
+        for key in 1..=30 {
+            trace += &format!("{second} key-{key}\n").repeat(30 / key);
+        }
+    }
+    let trace = write_file(folder.path(), "log", &trace);
+
+    open_report(&browser, folder.path(), &["--tasks", "3", "--trace", &trace]);
+    slide_to(&browser, 1);
+    let text_of = |name: &str| {
+        let script = format!("return document.querySelector('[aria-label=\"{name}\"]').innerText");
+        browser.run(&script).as_str().unwrap().to_owned()
+    };
+    assert!(text_of("What happened").contains("% of the load"));
+    let panel = text_of("Mandoline");
+    assert!(panel.contains("Slices have moved") && !panel.contains("no load"), "{panel}");
+}
+
+/// Draws the charts again, and returns the pairs of labels that overlap, and all labels.
+const LABELS: &str = "const labels = [];
+    const fillText = CanvasRenderingContext2D.prototype.fillText;
+    CanvasRenderingContext2D.prototype.fillText = function (text, x, y) {
+      const size = this.measureText(text);
+      const corner = (right, down) => this.getTransform().transformPoint({x: x + right, y: y + down});
+      const a = corner(-size.actualBoundingBoxLeft, -size.actualBoundingBoxAscent);
+      const b = corner(size.actualBoundingBoxRight, size.actualBoundingBoxDescent);
+      labels.push({text, canvas: this.canvas, box: new DOMRect(a.x, a.y, b.x - a.x, b.y - a.y)});
+    };
+    document.querySelector('input').dispatchEvent(new Event('input'));
+    CanvasRenderingContext2D.prototype.fillText = fillText;
+    const overlap = (a, b) => a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
+    const pairs = labels.flatMap((a, index) => labels.slice(0, index)
+      .filter((b) => a.canvas === b.canvas && overlap(a.box, b.box)).map((b) => `${a.text} and ${b.text}`));
+    return [pairs, labels.map(({text}) => text)]";
+
+#[test]
+#[ignore = "needs browsers"]
+fn the_labels_of_the_axes_do_not_overlap() {
+    let browser = Browser::start(BrowserKind::Chromium);
+    let folder = tempfile::tempdir().unwrap();
+    for (tasks, load, label) in [
+        ("3", "uniform,keys=100,intervals=1", "round 1"),
+        ("20", "zipf:3,keys=100,intervals=2", "1,000 %"),
+        ("150", "zipf:3,keys=100,intervals=2", "10,000 %"),
+    ] {
+        open_report(&browser, folder.path(), &["--tasks", tasks, "--workload", load]);
+        for width in [1_280, 320] {
+            browser.resize(width, 800);
+            let [overlaps, labels]: [Vec<String>; 2] =
+                serde_json::from_value(browser.run(LABELS)).unwrap();
+            assert!(labels.iter().any(|it| it == label), "{tasks} tasks: {labels:?}");
+            assert_eq!(overlaps, Vec::<String>::new(), "{tasks} tasks, {width} pixels");
+        }
+    }
+}

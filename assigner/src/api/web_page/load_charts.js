@@ -12,6 +12,9 @@ import { element, percent } from "./elements.js";
 
 /** The space above a chart, for the upper half of its highest label. */
 const TOP = 8;
+/** The space between two labels, and the width of an axis's name. */
+const GAP = 6;
+const NAME_WIDTH = 15;
 
 /** Draws each task's load over the mean as a bar. Bars above the `ceiling` have the colour of an alarm.
  * @param {HTMLCanvasElement} canvas
@@ -25,24 +28,24 @@ export function drawBars(canvas, loads, { names = [], colours = [], caption, cei
   if (!drawing) return;
   const { context, width, height, style } = drawing;
   const top = most ?? Math.max(...loads, ceiling ?? 0, 1);
-  const yOf = drawLoadAxis(drawing, { name: "of the mean load", most: top, label: percent });
+  const { left, yOf } = drawLoadAxis(drawing, { name: "of the mean load", most: top, label: percent });
 
-  const slot = (width - LEFT) / Math.max(loads.length, 1);
+  const slot = (width - left) / Math.max(loads.length, 1);
   const bar = slot > 20 ? slot * 0.7 : Math.max(slot - 1, 1);
   for (const [index, load] of loads.entries()) {
     const isOver = ceiling !== null && load > ceiling;
     context.fillStyle = colours[index] ?? style.getPropertyValue(isOver ? "--alarm" : "--accent");
-    context.fillRect(LEFT + index * slot + (slot - bar) / 2, yOf(load), bar, yOf(0) - yOf(load));
+    context.fillRect(left + index * slot + (slot - bar) / 2, yOf(load), bar, yOf(0) - yOf(load));
   }
   context.fillStyle = style.getPropertyValue("--text");
-  context.fillRect(LEFT, Math.round(yOf(1)), width - LEFT, 1);
+  context.fillRect(left, Math.round(yOf(1)), width - left, 1);
 
   context.fillStyle = style.getPropertyValue("--quiet");
   context.textAlign = "center";
   if (names.length === loads.length && names.every((name) => context.measureText(name).width < slot - 4)) {
-    for (const [index, name] of names.entries()) context.fillText(name, LEFT + (index + 0.5) * slot, height - 5);
+    for (const [index, name] of names.entries()) context.fillText(name, left + (index + 0.5) * slot, height - 5);
   } else {
-    context.fillText(caption, (LEFT + width) / 2, height - 5);
+    context.fillText(caption, (left + width) / 2, height - 5);
   }
   context.textAlign = "start";
 }
@@ -57,18 +60,20 @@ export function drawLines(canvas, lines, { x, y, cursor }) {
   const drawing = begin(canvas);
   if (!drawing) return;
   const { context, width, height, style } = drawing;
-  const yOf = drawLoadAxis(drawing, y);
-  const xOf = (/** @type {number} */ at) => LEFT + ((at - x.from) / (x.to - x.from || 1)) * (width - LEFT - 2);
+  const { left, yOf } = drawLoadAxis(drawing, y);
+  const xOf = (/** @type {number} */ at) => left + ((at - x.from) / (x.to - x.from || 1)) * (width - left - 2);
 
-  for (const [align, share] of /** @type {[CanvasTextAlign, number][]} */ ([
-    ["end", 1],
-    ["center", 0.5],
-    ["start", 0],
-  ])) {
-    const at = x.from + share * (x.to - x.from);
-    context.textAlign = align;
-    context.fillText(x.label(at), xOf(at), height - 5);
+  // A short axis has fewer than three different labels, and a narrow one has no room for the one in the middle.
+  const [first, middle, last] = [x.from, (x.from + x.to) / 2, x.to].map((at) => x.label(at));
+  const widest = Math.max(...[first, middle, last].map((label) => context.measureText(label).width));
+  context.fillText(first, left, height - 5);
+  context.textAlign = "end";
+  if (last !== first) context.fillText(last, xOf(x.to), height - 5);
+  context.textAlign = "center";
+  if (middle !== first && middle !== last && 3 * (widest + GAP) <= width - left) {
+    context.fillText(middle, xOf((x.from + x.to) / 2), height - 5);
   }
+  context.textAlign = "start";
   if (cursor !== undefined) context.fillRect(xOf(cursor), TOP, 1, yOf(0) - TOP);
 
   const hasColours = lines.length <= COLOURS.length;
@@ -88,7 +93,8 @@ export function drawLines(canvas, lines, { x, y, cursor }) {
   context.globalAlpha = 1;
 }
 
-/** Draws a vertical axis from zero, with a grid at round numbers. Returns the function from a load to its pixel.
+/** Draws a vertical axis from zero, with a grid at round numbers. Returns where the chart begins, and the function
+ * from a load to its pixel.
  * @param {NonNullable<ReturnType<typeof begin>>} drawing
  * @param {LoadAxis} axis
  */
@@ -96,18 +102,20 @@ function drawLoadAxis({ context, width, height, style }, { name, most, label }) 
   const step = roundStep(most / 5);
   const steps = Math.ceil(most / step);
   const yOf = (/** @type {number} */ load) => TOP + (1 - load / (steps * step)) * (height - BOTTOM - TOP);
+  const widths = Array.from({ length: steps + 1 }, (_, index) => context.measureText(label(index * step)).width);
+  const left = Math.max(LEFT, Math.ceil(NAME_WIDTH + Math.max(...widths) + GAP));
 
   context.textAlign = "end";
   for (let index = 0; index <= steps; index++) {
     const y = Math.round(yOf(index * step));
     context.fillStyle = style.getPropertyValue("--gap");
-    context.fillRect(LEFT, y, width - LEFT, 1);
+    context.fillRect(left, y, width - left, 1);
     context.fillStyle = style.getPropertyValue("--quiet");
-    context.fillText(label(index * step), LEFT - 4, y + 4);
+    context.fillText(label(index * step), left - 4, y + 4);
   }
   context.textAlign = "start";
   nameAxis(context, name, (height + context.measureText(name).width - BOTTOM) / 2);
-  return yOf;
+  return { left, yOf };
 }
 
 /** Rounds up to 1, 2 or 5 times a power of ten.

@@ -41,12 +41,10 @@ class PolicyPanel {
 
   /** @param {Frame} frame */
   show(frame) {
-    const { loads, moved } = frame[this.policy];
+    const { loads } = frame[this.policy];
     const busiest = Math.max(...loads);
     setText(this.busiest, busiest > 0 ? `The busiest task has ${percent(busiest)} of the mean load.` : "No requests.");
-    const rounds = frame.last_round - frame.first_round + 1;
-    const who = rounds > 1 ? "On average, each of these rounds" : "This round";
-    setText(this.moved, `${who} has moved ${moved > 0 ? `${percent(moved / rounds)} of the load` : "no load"}.`);
+    setText(this.moved, describeMoved(frame, this.policy));
 
     const caption = frame.tasks.length > 0 ? `the tasks in round ${frame.shown_round}` : "tasks, the busiest first";
     const colours = frame.tasks.map((name) => lineColour(this.lines, name));
@@ -57,6 +55,23 @@ class PolicyPanel {
       cursor: frame.shown_round,
     });
   }
+}
+
+/** Says how much load has moved. That is measured by a round's own requests, whereas the table of moves has the load
+ * that the planner expected. The two differ most at a gap in the log.
+ * @param {Frame} frame
+ * @param {"mandoline" | "ring"} policy
+ */
+function describeMoved(frame, policy) {
+  const rounds = frame.last_round - frame.first_round + 1;
+  const share = frame[policy].moved / rounds;
+  if (frame.last_round === 1) return "The first round gives each key its first task.";
+  if (share === 0 && policy === "mandoline" && frame.moves.some(({ round }) => round > 1)) {
+    return "Slices have moved, but their new tasks got no requests for them in the same round.";
+  }
+  const who = rounds > 1 ? "On average, each of these rounds" : "This round";
+  if (share === 0) return `${who} has moved no load.`;
+  return `${who} has moved ${share < 0.0005 ? "under 0.1 %" : percent(share)} of the load.`;
 }
 
 /** Returns a line for each task, or for each rank if the tasks are a sample.
@@ -83,7 +98,7 @@ function taskLines(policy) {
 class ChangeList {
   constructor() {
     this.events = element("ul", { class: "events" });
-    this.moves = new Table("Mandoline's moves", ["Round#", "Tasks", "What", "Why"]);
+    this.moves = new Table("Mandoline's moves, with the load that it expected", ["Round#", "Tasks", "What", "Why"]);
     this.moves.element.classList.add("prose");
     this.remark = element("p");
     this.element = section("What happened", { class: "wide" }, this.events, this.moves.element, this.remark);
