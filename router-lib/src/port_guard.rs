@@ -124,11 +124,18 @@ impl PortGuard {
         }
     }
 
-    /// Waits until the leader's list no longer admits a caller with these names.
-    pub(crate) async fn until_refused(&self, names: &[CertificateName], job: &JobName) {
+    /// Waits until the leader's list refuses a caller with these names, or trusts it less than when
+    /// it was admitted.
+    pub(crate) async fn until_demoted(
+        &self,
+        names: &[CertificateName],
+        job: &JobName,
+        admitted_as: CallerTrust,
+    ) {
         loop {
             let replaced = self.access.load().replaced.clone();
-            if self.admit_certificate(names, job).is_err() {
+            let Ok(trust) = self.admit_certificate(names, job) else { return };
+            if trust == CallerTrust::Untrusted && admitted_as != trust {
                 return;
             }
             if self.stop.is_cancelled() {

@@ -1,12 +1,15 @@
 //! Ends TLS for a linked program: admits callers by their certificates, as a gate does, and passes
 //! their connections on to the program's port on loopback.
 //!
-//! It copies bytes and reads no requests, so it works with any server library and any protocol. It
-//! has a thread of its own, because neither a busy program nor a drain's transfers may delay it.
+//! For proxies and other tasks it copies bytes, so it works with any server library and any
+//! protocol. It reads only the requests of callers that may not name a user. It has a thread of its
+//! own, because neither a busy program nor a drain's transfers may delay it.
 
 mod refusal;
 mod relay;
+mod screen;
 
+use std::future::pending;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -19,6 +22,7 @@ use mandoline_distributor::certificates::ServerTls;
 use mandoline_distributor::cluster_tls::ClusterTls;
 use mandoline_distributor::connections::{ClientConnection, ConnectionSlot, PortKind, accept};
 use mandoline_plumbing::log_throttle::LogThrottle;
+use tokio::io::duplex;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -30,12 +34,13 @@ use tonic::transport::server::Connected as _;
 use tracing::{debug, error, warn};
 
 use crate::owned_slices::OwnedSlices;
-use crate::port_guard::PortGuard;
+use crate::port_guard::{CallerTrust, PortGuard};
 use crate::runtime_thread::spawn_thread;
 use crate::slicelet::StartError;
 use crate::slicelet::request_tls::RequestPort;
 use crate::terminator::refusal::{Refusal, refuse};
-use crate::terminator::relay::{Downloads, relay};
+use crate::terminator::relay::{Downloads, PIECE_BYTES, relay};
+use crate::terminator::screen::screen;
 
 /// The settings of the port.
 #[derive(Clone, Debug)]
@@ -138,7 +143,7 @@ impl Port {
     async fn serve_connection(self: Arc<Self>, connection: ClientConnection) {
         let slot = connection.connect_info();
         let caller = slot.peer();
-        let (names, program) = match self.admit(&slot, connection.is_tls()).await {
+        let (names, trust, program) = match self.admit(&slot, connection.is_tls()).await {
             Ok(admitted) => admitted,
             Err(why) => {
                 if self.refusal_log.is_due(Instant::now()) {
@@ -152,21 +157,22 @@ impl Port {
         // Nobody sees here whether a request is in progress, so a full port evicts only strangers.
         let _in_use = slot.begin_request();
         tokio::select! {
-            relayed = relay(connection, program, &self.downloads) => {
+            relayed = self.pass_on(connection, trust, program) => {
                 debug!(%caller, ?relayed, "Connection of a caller is over");
             }
-            () = self.guard.until_refused(names.unwrap_or_default(), &self.job), if names.is_some() => {
+            () = self.guard.until_demoted(names.unwrap_or_default(), &self.job, trust), if names.is_some() => {
                 warn!(%caller, "Task closes the connection of a caller that has lost its permission");
             }
         }
     }
 
-    /// Checks a caller, and connects to the program. Returns the names that the caller has proved.
+    /// Checks a caller, and connects to the program. Returns the names that the caller has proved,
+    /// and how far it is trusted.
     async fn admit<'a>(
         &self,
         slot: &'a ConnectionSlot,
         is_tls: bool,
-    ) -> Result<(Option<&'a [CertificateName]>, TcpStream), Refusal> {
+    ) -> Result<(Option<&'a [CertificateName]>, CallerTrust, TcpStream), Refusal> {
         let names = match slot.client_names() {
             None if !is_tls && self.accepts_plain => None,
             None if !is_tls => return Err(Refusal::NoTls),
@@ -174,16 +180,37 @@ impl Port {
             Some(Err(why)) => return Err(Refusal::Forbidden((*why).to_owned())),
             Some(Ok(names)) => Some(&names[..]),
         };
-        if let Some(Err(why)) = names.map(|names| self.guard.admit_certificate(names, &self.job)) {
-            return Err(match why.code() {
-                Code::Unavailable => Refusal::CallersUnknown,
-                _ => Refusal::Forbidden(why.message().to_owned()),
-            });
-        }
+        let trust = names.map(|names| self.guard.admit_certificate(names, &self.job));
+        let trust = trust.unwrap_or(Ok(CallerTrust::Unknown)).map_err(|why| match why.code() {
+            Code::Unavailable => Refusal::CallersUnknown,
+            _ => Refusal::Forbidden(why.message().to_owned()),
+        })?;
         let closed = |error| Refusal::ProgramClosed(self.program, error);
         let program = TcpStream::connect(self.program).await.map_err(closed)?;
         program.set_nodelay(true).map_err(closed)?;
-        Ok((names, program))
+        Ok((names, trust, program))
+    }
+
+    async fn pass_on(
+        &self,
+        connection: ClientConnection,
+        trust: CallerTrust,
+        program: TcpStream,
+    ) -> io::Result<()> {
+        if trust != CallerTrust::Untrusted {
+            return relay(connection, program, &self.downloads).await;
+        }
+        let (relay_end, screen_end) = duplex(PIECE_BYTES);
+        let screening = async {
+            let screened = Box::pin(screen(screen_end, program, &self.downloads)).await;
+            debug!(?screened, "Requests of a caller are over");
+            // The relay still has the last response to pass on.
+            pending().await
+        };
+        tokio::select! {
+            relayed = relay(connection, relay_end, &self.downloads) => relayed,
+            never = screening => never,
+        }
     }
 }
 

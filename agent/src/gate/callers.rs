@@ -5,15 +5,13 @@
 
 use http::HeaderMap;
 use mandoline::Generation;
-use mandoline::http::headers::{HOPS, has_rare};
+use mandoline::http::headers::{HOPS, has_rare, identity_header};
 use mandoline::http::rejection::Rejection;
 use mandoline::slicelet::{CallerCheck, CallerTrust};
 use mandoline_access::certificate::CertificateName;
-use mandoline_upstream::identity_headers::{ASSERTION, AUTH, SUBJECT};
 use tonic::Code;
 
 use crate::gate::error::GateError;
-use crate::gate::key_headers::looks_like;
 
 /// Checks the names in a caller's certificate by the first of these lists that a leader has sent.
 /// Returns `None` if there is none yet.
@@ -53,8 +51,7 @@ pub(super) fn check_headers(
         }
         CallerTrust::Unknown | CallerTrust::Trusted => return Ok(()),
     };
-    let is_sent = |own: &&str| headers.keys().any(|name| looks_like(name, own));
-    match [SUBJECT, AUTH, ASSERTION].iter().map(|name| name.as_str()).find(is_sent) {
+    match identity_header(headers) {
         Some(name) => Err(GateError::Forbidden(format!(
             "only a caller with the permission `proxy` may send the header {name}: {advice}"
         ))),

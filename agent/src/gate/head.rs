@@ -5,14 +5,12 @@ use http::Version;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use mandoline::http::forwarding::asked_upgrade;
-use mandoline::http::headers::{lists, strip_hop_by_hop};
+use mandoline::http::headers::{lists, looks_like, strip_hop_by_hop};
 use mandoline::http::key::KeyFrom;
 use mandoline::http::rejection::is_grpc;
 use mandoline_upstream::request_head::{
     InvalidHead, check_framing, checked_host, convert_to_origin_form, is_cgi_path_variable,
 };
-
-use crate::gate::key_headers::looks_like;
 
 /// Frameworks that support the rewrites of IIS take the path from these headers.
 const REWRITTEN_URLS: [&str; 2] = ["x-original-url", "x-rewrite-url"];

@@ -4,6 +4,7 @@ use std::sync::Once;
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use mandoline::Generation;
+use mandoline::http::headers::looks_like;
 use mandoline_upstream::new_key::{NEW_KEY, NEW_KEY_SEED};
 use mandoline_upstream::request_head::HOOK_MARKER;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
@@ -75,11 +76,4 @@ pub(super) fn value(text: impl ToString) -> HeaderValue {
 
 fn is_reserved(name: &HeaderName) -> bool {
     RESERVED.iter().chain(&ABOUT_STATE).any(|own| looks_like(name, own.as_str()))
-}
-
-/// Returns true if a server might take a header for a known one. CGI-style servers do not
-/// distinguish `-` from other punctuation.
-pub(super) fn looks_like(name: &HeaderName, known: &str) -> bool {
-    let plain = name.as_str().chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' });
-    name.as_str().len() == known.len() && plain.eq(known.chars())
 }

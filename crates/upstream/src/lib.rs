@@ -5,7 +5,6 @@ pub mod spelling;
 pub mod request_head;
 pub mod new_key;
 pub mod session_cookie;
-pub mod identity_headers;
 pub mod trace_context;
 pub mod waits;
 pub mod descriptors;

@@ -7,7 +7,7 @@ use mandoline_identity::token::AssertionSigner;
 use mandoline_upstream::new_key::{NEW_KEY, NEW_KEY_SEED};
 use mandoline_upstream::request_head::HOOK_MARKER;
 
-pub use mandoline_upstream::identity_headers::{ASSERTION, AUTH, SUBJECT};
+pub use mandoline::http::headers::{ASSERTION, AUTH, SUBJECT};
 
 /// The headers that tell services who sends a request.
 #[derive(Clone, Debug, PartialEq)]

@@ -43,6 +43,13 @@ pub const HOPS: HeaderName = HeaderName::from_static("mandoline-hops");
 /// will repeat the request if the task refuses it.
 pub const ROUTED: HeaderName = HeaderName::from_static("mandoline-routed");
 
+/// In a request from a proxy: the name of the client that it has authenticated.
+pub const SUBJECT: HeaderName = HeaderName::from_static("mandoline-subject");
+/// In a request from a proxy: the auth method that has accepted the request.
+pub const AUTH: HeaderName = HeaderName::from_static("mandoline-auth");
+/// In a request from a proxy: the client's identity, as a JSON web token that the proxy has signed.
+pub const ASSERTION: HeaderName = HeaderName::from_static("mandoline-assertion");
+
 /// The reason for a response that the proxy made itself (RFC 9209).
 pub const PROXY_STATUS: HeaderName = HeaderName::from_static("proxy-status");
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
@@ -62,6 +69,20 @@ const END_TO_END: [HeaderName; 5] = [
 pub fn hops(headers: &HeaderMap) -> Option<u8> {
     let text = headers.get(HOPS)?.to_str().ok();
     Some(text.and_then(|text| text.parse().ok()).unwrap_or(0))
+}
+
+/// Returns the first of the headers in which a proxy names a user, if a request has one of them in
+/// any spelling.
+pub fn identity_header(headers: &HeaderMap) -> Option<HeaderName> {
+    let is_sent = |own: &HeaderName| headers.keys().any(|name| looks_like(name, own.as_str()));
+    [SUBJECT, AUTH, ASSERTION].into_iter().find(is_sent)
+}
+
+/// Returns true if a server might take a header for a known one. CGI-style servers do not
+/// distinguish `-` from other punctuation.
+pub fn looks_like(name: &HeaderName, known: &str) -> bool {
+    let plain = name.as_str().chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' });
+    name.as_str().len() == known.len() && plain.eq(known.chars())
 }
 
 /// Returns true if a response is a stream of server-sent events, without a known end.

@@ -9,13 +9,9 @@ use mandoline_core::owner::remembered::RequestDigest;
 use ring::digest::{Context, SHA256};
 use serde::Serialize;
 
-use crate::http::headers::IDEMPOTENCY_KEY;
+use crate::http::headers::{AUTH, IDEMPOTENCY_KEY, SUBJECT};
 use crate::keyed::codec::catch_panic;
 use crate::keyed::error::{Error, REQUEST_ID_MAX_BYTES};
-
-/// The headers in which the proxy names a caller that it has authenticated.
-const SUBJECT: &str = "mandoline-subject";
-const AUTH: &str = "mandoline-auth";
 
 /// What an entry was made for.
 pub(super) enum Purpose {
@@ -55,12 +51,12 @@ impl RequestId {
         // A token may be renewed between two attempts, so it counts only if the name is unknown.
         let caller = match head.headers.contains_key(SUBJECT) {
             true => [AUTH, SUBJECT],
-            false => [AUTHORIZATION.as_str(), COOKIE.as_str()],
+            false => [AUTHORIZATION, COOKIE],
         };
-        for name in caller {
+        for name in &caller {
             // HTTP/2 splits cookies, and a task that forwards the request joins them like this.
             let lines: Vec<_> = head.headers.get_all(name).iter().map(|it| it.as_bytes()).collect();
-            add(&mut origin, name.as_bytes());
+            add(&mut origin, name.as_str().as_bytes());
             add(&mut origin, &lines.join(&b"; "[..]));
         }
         Ok(Some(Self::new(text, "request", origin)))

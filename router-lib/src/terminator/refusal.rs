@@ -48,14 +48,19 @@ impl Refusal {
             Self::CallersUnknown | Self::ProgramClosed(..) => {
                 Rejection::NoLease { generation }.answer(is_grpc)
             }
-            _ if is_grpc => Status::permission_denied(self.to_string()).into_http(),
-            _ => {
-                let mut response = Response::new(Bytes::from(format!("mandoline: {self}\n")));
-                *response.status_mut() = StatusCode::FORBIDDEN;
-                response
-            }
+            _ => forbidden(&self.to_string(), is_grpc),
         }
     }
+}
+
+/// Returns a 403, or its counterpart in gRPC.
+pub(super) fn forbidden(why: &str, is_grpc: bool) -> Response<Bytes> {
+    if is_grpc {
+        return Status::permission_denied(why).into_http();
+    }
+    let mut response = Response::new(Bytes::from(format!("mandoline: {why}\n")));
+    *response.status_mut() = StatusCode::FORBIDDEN;
+    response
 }
 
 /// Responds to the first request and closes the connection, so that a retry is judged anew.

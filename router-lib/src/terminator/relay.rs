@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy, split};
-use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::info;
 
 use crate::http::forwarding::UpstreamSocket;
@@ -27,6 +27,11 @@ pub(super) struct Downloads {
 }
 
 impl Downloads {
+    /// Counts as a download until the result is dropped.
+    pub(super) fn begin(&self) -> TaskTrackerToken {
+        self.in_flight.token()
+    }
+
     /// Waits until callers have read what the program has written. Returns the number of
     /// connections that are still behind at the timeout.
     pub(super) async fn flush(self: Arc<Self>) -> usize {
@@ -65,7 +70,7 @@ impl Downloads {
 /// Returns once the program has closed the connection, or once either side has broken it.
 pub(super) async fn relay(
     caller: impl AsyncRead + AsyncWrite,
-    program: TcpStream,
+    program: impl AsyncRead + AsyncWrite + Unpin,
     downloads: &Downloads,
 ) -> io::Result<()> {
     let (mut from_caller, mut to_caller) = split(caller);
@@ -80,13 +85,13 @@ pub(super) async fn relay(
     let download = async {
         let mut piece = Vec::with_capacity(PIECE_BYTES);
         while from_program.read_buf(&mut piece).await? > 0 {
-            let _in_flight = downloads.in_flight.token();
+            let _in_flight = downloads.begin();
             downloads.pieces.fetch_add(1, Ordering::Relaxed);
             to_caller.write_all(&piece).await?;
             to_caller.flush().await?;
             piece.clear();
         }
-        let _in_flight = downloads.in_flight.token();
+        let _in_flight = downloads.begin();
         to_caller.shutdown().await
     };
     tokio::select! {
@@ -97,7 +102,7 @@ pub(super) async fn relay(
 }
 
 /// The content of one full TLS record.
-const PIECE_BYTES: usize = 16 << 10;
+pub(super) const PIECE_BYTES: usize = 16 << 10;
 /// The shortest sleep that tokio's timer has.
 const ROUND: Duration = Duration::from_millis(1);
 /// A shorter wait for the last responses is not worth a line in the log.
@@ -111,7 +116,7 @@ mod tests {
     use std::pin::pin;
 
     use tokio::io::duplex;
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
     use tokio::time::pause;
 
     use super::*;

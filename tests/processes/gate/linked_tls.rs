@@ -21,7 +21,8 @@ use crate::gate::carry::add;
 use crate::gate::keyed_server::{BACKHAUL, KeyedServer};
 use crate::gate::scene::Task;
 use crate::guarded_cluster::{
-    ACCESS, GuardedCluster, assert_refuses_strangers, connect_by_tls, until_served, words,
+    ACCESS, GuardedCluster, ask_with_header, assert_refuses_strangers, connect_by_tls,
+    until_served, words,
 };
 
 const EXCLUSIVE: &str = "{name: rooms, consistency: exclusive}";
@@ -82,6 +83,36 @@ fn only_callers_with_the_permission_reach_the_program() {
     std::fs::rename(changed, cluster.folder.path().join("access.yaml")).unwrap();
     let end = open.read_to_end(&mut Vec::new()).unwrap_err();
     assert_eq!(end.kind(), std::io::ErrorKind::UnexpectedEof);
+}
+
+#[test]
+fn only_a_caller_with_the_permission_proxy_names_a_user() {
+    let cluster = GuardedCluster::with_job(EXCLUSIVE);
+    let task = start(&cluster, "a", true, &[]);
+    let port = outer(task.address);
+    until_served(port, Some("ann"));
+    let as_bob = |caller| {
+        ask_with_header(port, Some(caller), "ann", "connection: close\r\nmandoline-subject: bob")
+    };
+    let refusal = as_bob("ann");
+    assert!(refusal.starts_with("HTTP/1.1 403") && refusal.contains("`proxy`"), "{refusal}");
+    assert!(as_bob("node").starts_with("HTTP/1.1 200"));
+
+    // Nobody reads the requests of a proxy's connection, so that ends with the permission.
+    let set_access = |text: &str| {
+        let changed = cluster.folder.path().join("changed.yaml");
+        std::fs::write(&changed, text).unwrap();
+        std::fs::rename(changed, cluster.folder.path().join("access.yaml")).unwrap();
+    };
+    set_access(&ACCESS.replace("call rooms", "proxy"));
+    until("the permission", || as_bob("ann").starts_with("HTTP/1.1 200").then_some(()));
+    let mut open = connect_by_tls(port, Some("ann"));
+    write!(open, "GET /ann HTTP/1.1\r\nhost: a\r\n\r\n").unwrap();
+    open.read_exact(&mut [0; 12]).unwrap();
+    set_access(ACCESS);
+    let end = open.read_to_end(&mut Vec::new()).unwrap_err();
+    assert_eq!(end.kind(), std::io::ErrorKind::UnexpectedEof);
+    assert!(as_bob("ann").starts_with("HTTP/1.1 403"));
 }
 
 #[test]
