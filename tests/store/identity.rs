@@ -1,12 +1,12 @@
 //! A job's statements reach only its own database, or a replica that has taken its place.
 
 use mandoline::key_engine::Store as _;
-use mandoline_store::{Database, Error};
+use mandoline_store::{BindOutcome, Database, Error, TakeOver};
 use mandoline_tests::command::assert_success;
 use mandoline_tests::ports::free_address;
 use mandoline_tests::postgres::{Postgres, USER};
 
-use crate::kit::{bound, job, stamp, start_postgres, until, url_of};
+use crate::kit::{INCARNATION, bound, job, stamp, start_postgres, until, url_of};
 use crate::statements::{check_stamps, row};
 
 fn run_script(server: &Postgres, script: &str) {
@@ -47,7 +47,7 @@ async fn a_failover_needs_no_operator_and_the_former_primary_is_passed_over() {
     let mut server = start_postgres();
     let mut former = Postgres::create(free_address().port());
     let url = url_of(former.port())
-        .replace("/postgres", &format!(",127.0.0.1:{}/postgres", server.port()));
+        .replace("/postgres", &format!(",127.0.0.1:{}/postgres?standby=async", server.port()));
     let database = bound(&url).await;
     database.expect_database(database.identity().unwrap());
     assert_eq!(database.unrecorded_database(), None);
@@ -66,6 +66,28 @@ async fn a_failover_needs_no_operator_and_the_former_primary_is_passed_over() {
     server.crash();
     let refusal = Database::open_recorded(&url, recorded).await.unwrap_err().to_string();
     assert!(refusal.contains("former primary, with timeline 1 in place of 2"), "{refusal}");
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_new_job_refuses_a_failover_that_would_lose_saves() {
+    let mut server = start_postgres();
+    bound(&url_of(server.port())).await;
+    let url = url_of(server.port()).replace("/postgres", ",127.0.0.1:1/postgres");
+    let bind = async |options: &str, job: &str| {
+        let database = Database::open(&format!("{url}{options}")).await?;
+        database.bind(&job.parse().unwrap(), INCARNATION, TakeOver::No).await
+    };
+    assert_eq!(bind("", "new").await, Err(Error::AsynchronousStandby));
+    assert_eq!(bind("", job().as_str()).await, Ok(BindOutcome::Unchanged));
+    assert_eq!(bind("?standby=async", "new").await, Ok(BindOutcome::Bound));
+
+    // Without a sender for the log, no commit waits for the standby, so this test needs none.
+    server.crash();
+    server.start(&["-c", "synchronous_standby_names=second", "-c", "max_wal_senders=0"]);
+    let local = "?options=-c%20synchronous_commit%3Dlocal";
+    assert_eq!(bind(local, "safe").await, Err(Error::AsynchronousStandby));
+    assert_eq!(bind("", "safe").await, Ok(BindOutcome::Bound));
 }
 
 #[tokio::test]

@@ -206,6 +206,7 @@ async fn a_wrong_url_names_its_cause_and_never_the_password() {
         ("postgres://ann:a@b/c?s3cret=d@localhost/db", "write %40"),
         ("postgres://ann:s3cret@/db", "names no host"),
         ("postgres://ann:s3cret@a,b/db?port=1,2,3", "as many values"),
+        ("postgres://ann:s3cret@a,b/db?standby=sync", "can only be async"),
         ("postgres://ann:s3cret@localhost/db?sslmode", "NAME=VALUE"),
         ("postgres://ann:s3cret@localhost/db?connection_limit=0", "a number from 1"),
         ("postgres://ann:s3cret@localhost/db?gssencmode=require", "option `gssencmode`"),

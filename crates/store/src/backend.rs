@@ -63,6 +63,10 @@ pub(crate) trait Backend: BulkStatements + ExpiryStatements + Send + Sync + 'sta
     /// Returns true if the database is a file of this host.
     fn is_local(&self) -> bool;
 
+    /// Returns true if the URL names a host that may take over without the last commits, and the
+    /// user has not accepted that.
+    async fn may_fail_over_with_loss(&self) -> Result<bool, Error>;
+
     /// Returns the format and the id, or `None` if the tables are missing.
     async fn format_and_id(&self) -> Result<Option<(i32, String)>, Error>;
 

@@ -172,6 +172,10 @@ impl Database {
                 (true, _) if self.check_binding(job, incarnation).await.is_ok() => continue,
                 (true, TakeOver::No) => return Err(foreign_binding(job, before.as_deref())),
                 (true, TakeOver::Yes) => BindOutcome::TakenOver,
+                // Only a new job is refused, because a running one has to outlive its standby.
+                (false, _) if self.backend.may_fail_over_with_loss().await? => {
+                    return Err(Error::AsynchronousStandby);
+                }
                 (false, _) => BindOutcome::Bound,
             };
             // The new cluster takes over a lock too, because the rows may be half changed.

@@ -46,6 +46,11 @@ pub enum Error {
         "the database {0}, so it may lack saves: check the URL. After a deliberate restore, move or upgrade, run `mandoline store bind JOB --take-over`"
     )]
     WrongDatabase(WrongDatabase),
+    /// A failover to another host of the URL could lose saves.
+    #[error(
+        "the store's URL lists several hosts, but commits wait for no standby, so a failover would lose acknowledged writes: set synchronous_standby_names, with a synchronous_commit other than local. To accept that loss, add standby=async to the URL"
+    )]
+    AsynchronousStandby,
     /// The base or the patch of a key's row cannot be read.
     #[error(
         "the row of key {1} is damaged: restore it from a backup, or give its state up by `mandoline store delete {0} @{1}`"

@@ -176,6 +176,14 @@ impl Backend for Postgres {
         false
     }
 
+    async fn may_fail_over_with_loss(&self) -> Result<bool, Error> {
+        // A save turns `synchronous_commit = off` on, but keeps `local`.
+        let waits_for_nobody = "
+            SELECT WHERE current_setting('synchronous_standby_names') = ''
+            OR current_setting('synchronous_commit') = 'local'";
+        Ok(self.pool.needs_synchronous_standby && self.row(waits_for_nobody, &[]).await?.is_some())
+    }
+
     fn identity(&self) -> Option<DatabaseIdentity> {
         self.pool.identity().newest()
     }

@@ -49,6 +49,7 @@ pub(super) struct Pool {
     hosts: Hosts,
     places: Arc<Semaphore>,
     idle: Mutex<IdleConnections>,
+    pub(super) needs_synchronous_standby: bool,
 }
 
 #[derive(Default)]
@@ -69,9 +70,11 @@ struct BusyConnection {
 impl Pool {
     /// Checks the URL, and does not connect yet.
     pub(super) fn new(url: &str) -> Result<Arc<Self>, Error> {
-        let UrlSettings { hosts, tls, connection_limit } = parse(url).map_err(Error::Url)?;
+        let UrlSettings { hosts, tls, connection_limit, needs_synchronous_standby } =
+            parse(url).map_err(Error::Url)?;
         let places = Arc::new(Semaphore::new(connection_limit));
-        Ok(Arc::new(Self { hosts: Hosts::new(hosts, tls), places, idle: Mutex::default() }))
+        let hosts = Hosts::new(hosts, tls);
+        Ok(Arc::new(Self { hosts, places, idle: Mutex::default(), needs_synchronous_standby }))
     }
 
     /// Runs one statement within `limit`, and returns its rows after the commit.

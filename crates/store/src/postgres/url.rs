@@ -24,6 +24,8 @@ pub(super) struct UrlSettings {
     pub(super) hosts: Vec<Config>,
     pub(super) tls: TlsSettings,
     pub(super) connection_limit: usize,
+    /// Whether the URL names a host to fail over to, and does not accept the loss of its lag.
+    pub(super) needs_synchronous_standby: bool,
 }
 
 /// The options after the `?`, with their values still percent-encoded. The last of a name counts.
@@ -67,6 +69,12 @@ fn parse_parts(parts: &UrlParts<'_>) -> Result<UrlSettings, String> {
         Some(Err(_)) => return Err("give a number from 1 as connection_limit".to_owned()),
     };
 
+    let needs_synchronous_standby = match options.take("standby").as_deref() {
+        None => addresses.len() > 1,
+        Some("async") => false,
+        Some(_) => return Err("its option standby can only be async".to_owned()),
+    };
+
     let name = options.take("fallback_application_name").unwrap_or_else(|| "mandoline".to_owned());
     let UrlParts { credentials, database, .. } = parts;
     let mut shared =
@@ -77,7 +85,7 @@ fn parse_parts(parts: &UrlParts<'_>) -> Result<UrlSettings, String> {
         shared.application_name(name);
     }
     let hosts = addresses.iter().map(|address| address.add_to(shared.clone())).collect();
-    Ok(UrlSettings { hosts, tls, connection_limit })
+    Ok(UrlSettings { hosts, tls, connection_limit, needs_synchronous_standby })
 }
 
 impl<'a> UrlParts<'a> {

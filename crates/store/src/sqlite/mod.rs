@@ -155,6 +155,10 @@ impl Backend for Sqlite {
         true
     }
 
+    async fn may_fail_over_with_loss(&self) -> Result<bool, Error> {
+        Ok(false)
+    }
+
     /// A file is watched by its inode instead, for as long as a task has it open.
     fn identity(&self) -> Option<DatabaseIdentity> {
         None
