@@ -128,7 +128,7 @@ impl Connector {
 
     /// Returns the endpoint for an address.
     pub fn endpoint(&self, address: &Address) -> Result<Endpoint, Error> {
-        if self.token.is_some() && self.tls.is_none() && !is_loopback(address) {
+        if self.exposes_token(address) {
             warn_of_plain_text(address);
         }
         let scheme = if self.tls.is_some() { "https" } else { "http" };
@@ -147,7 +147,24 @@ impl Connector {
 
     /// Opens a connection.
     pub async fn connect(&self, address: &Address) -> Result<Channel, Error> {
-        self.endpoint(address)?.connect().await
+        self.open(address, &self.endpoint(address)?).await
+    }
+
+    /// Opens a connection by an [endpoint](Self::endpoint) with further settings.
+    ///
+    /// A client of HTTP/2 sends its first call before it has heard from the server. A process whose
+    /// CA was forgotten would so send the token of a cluster with TLS in plain text. Therefore the
+    /// server has to respond in plain text first, which off loopback takes `--insecure`.
+    pub async fn open(&self, address: &Address, endpoint: &Endpoint) -> Result<Channel, Error> {
+        let channel = endpoint.connect().await?;
+        if self.exposes_token(address) {
+            check_responds(&channel).await?;
+        }
+        Ok(channel)
+    }
+
+    fn exposes_token(&self, address: &Address) -> bool {
+        self.token.is_some() && self.tls.is_none() && !is_loopback(address)
     }
 
     /// Returns the connection that all clones of this connector share. Opens one if there is none,
@@ -172,7 +189,7 @@ impl Connector {
                 .endpoint(address)?
                 .http2_keep_alive_interval(self.keepalive.unwrap_or(PING_AFTER))
                 .keep_alive_timeout(self.keepalive.unwrap_or(PING_TIMEOUT));
-            endpoint.connect().await.map_err(Arc::new)
+            self.open(address, &endpoint).await.map_err(Arc::new)
         };
         let channel = state.channel.get_or_init(connect).await.clone()?;
         let channel = InterceptedService::new(channel, self.authorize());
@@ -293,7 +310,7 @@ pub fn is_loopback(address: &Address) -> bool {
 fn warn_of_plain_text(address: &Address) {
     static WARNED: Once = Once::new();
     WARNED.call_once(|| {
-        warn!(%address, "The token is sent in plain text, so others on the way can read it: turn on TLS, for example with --tls-ca");
+        warn!(%address, "TLS is off, so only a server with --insecure gets the token, and others on the way can then read it: turn on TLS, for example with --tls-ca");
     });
 }
 
@@ -307,10 +324,13 @@ impl fmt::Debug for Connector {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::AsyncWriteExt as _;
     use tonic::Request;
     use tonic::service::Interceptor;
 
     use super::*;
+    use crate::hub::Hub;
+    use crate::tests::TestNode;
 
     #[test]
     fn only_other_hosts_can_read_plain_text() {
@@ -352,6 +372,27 @@ mod tests {
             assert_eq!(status.code(), Code::Unauthenticated);
         }
         assert!(admit(&Connector::default(), &Connector::default()).is_ok());
+    }
+
+    #[tokio::test]
+    async fn another_host_gets_the_token_without_tls_only_if_it_speaks_plain_text_itself() {
+        // The resolver takes this for 127.0.0.1, but a connector takes it for a host's name.
+        let elsewhere = |own: &str| own.replace("127.0.0.1", "127.1").parse::<Address>().unwrap();
+        let connector = Connector::default().with_token("sesame").unwrap();
+
+        let plain = TestNode::guarded(&Hub::new(), "sesame");
+        assert!(connector.share(&elsewhere(plain.address.as_str())).await.is_ok());
+
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let secure = elsewhere(&listener.local_addr().unwrap().to_string());
+        tokio::spawn(async move {
+            const TLS_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 50];
+            while let Ok((mut caller, _)) = listener.accept().await {
+                drop(caller.write_all(&TLS_ALERT).await);
+            }
+        });
+        assert!(connector.share(&secure).await.is_err());
+        assert!(connector.connect(&secure).await.is_err());
     }
 
     /// The clock is virtual. The kernel accepts the connections, and nobody reads them.

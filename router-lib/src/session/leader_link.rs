@@ -301,7 +301,8 @@ async fn connect(
     match transport {
         LeaderTransport::Network(connector) => {
             let endpoint = connector.endpoint(&address).map_err(|error| failed(&error))?;
-            let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).connect().await;
+            let channel =
+                connector.open(&address, &endpoint.connect_timeout(CONNECT_TIMEOUT)).await;
             let channel = channel.map_err(|error| failed(&error))?;
             Ok(AssignerChannel::Network(SourceChannel::new(channel, connector.authorize())))
         }
