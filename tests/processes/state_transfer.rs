@@ -191,9 +191,17 @@ async fn the_new_owner_reports_state_that_it_cannot_use() {
 }
 
 #[test]
-fn a_task_with_state_needs_a_port_off_loopback() {
+fn a_task_with_state_needs_a_port_with_tls_off_loopback() {
     let app = Arc::new(App { fault: Fault::None.into(), kept: Mutex::default() });
-    let builder = Slicelet::builder("kv", "far", "192.0.2.1:1").assigners(["127.0.0.1:1"]);
-    let error = builder.state(app).start().unwrap_err().to_string();
+    let builder = || {
+        let builder = Slicelet::builder("kv", "far", "192.0.2.1:1").assigners(["127.0.0.1:1"]);
+        builder.state(Arc::clone(&app))
+    };
+    let error = builder().start().unwrap_err().to_string();
     assert!(error.contains("set watch_address"), "{error}");
+
+    let with_port = || builder().watch_address("0.0.0.0:0").watch_host("192.0.2.1");
+    let error = with_port().start().unwrap_err().to_string();
+    assert!(error.contains("set peer_tls"), "{error}");
+    assert!(with_port().peer_plain().start().is_ok());
 }

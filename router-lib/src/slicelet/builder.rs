@@ -192,7 +192,8 @@ impl Builder {
         self
     }
 
-    /// Accepts plain connections beside TLS on any address. For private networks only.
+    /// Accepts plain connections beside TLS on any address. For private networks only. Off
+    /// loopback, a task that transfers state needs this or [`Builder::peer_tls`].
     pub fn peer_plain(mut self) -> Self {
         self.peer_plain = true;
         self

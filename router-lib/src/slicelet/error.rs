@@ -75,6 +75,11 @@ pub enum StartError {
         "other tasks need a port to fetch this task's state: set watch_address and peer_tls on the builder"
     )]
     NoPeerPort,
+    /// The task transfers state at a port that other hosts can reach, but has no certificate.
+    #[error(
+        "state would travel between hosts in plain text: set peer_tls on the builder, or peer_plain in a network that nobody else can reach"
+    )]
+    NoPeerTls,
     /// There is no assigner.
     #[error("no assigner is given: name at least one with `assigners`, such as 127.0.0.1:7400")]
     NoAssigners,

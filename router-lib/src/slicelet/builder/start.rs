@@ -89,6 +89,10 @@ impl Builder {
         let secret = self.secret.take().unwrap_or_else(TaskSecret::random);
         let mut info = self.task_info(task, &secret)?;
         let listener = self.listen()?;
+        let is_open = listener.as_ref().is_some_and(|(_, listener)| !is_on_loopback(listener));
+        if is_open && info.pull_key.is_some() && self.peer_tls.is_none() && !self.peer_plain {
+            return Err(StartError::NoPeerTls);
+        }
         info.watch = listener.as_ref().map(|(address, _)| address.clone());
 
         let cached = load_at_start(&mut self.cache, |path| load_assignment(path, &job));
