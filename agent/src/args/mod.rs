@@ -180,10 +180,11 @@ impl AgentArgs {
     fn to_config(&self, service: Option<&Service>) -> Result<AgentConfig, UserError> {
         let job = self.job.as_ref().or_else(|| Some(&service?.job.name));
         let is_grpc = self.servers.server.as_ref().is_some_and(|server| server.grpc);
+        let mode = self.mode(service)?;
         Ok(AgentConfig {
             job: job.expect("clap requires a job or a service file").clone(),
-            mode: self.mode(service)?,
-            task: self.task.to_config(),
+            task: self.task.to_config(matches!(mode, Mode::Gate(_))),
+            mode,
             health: self.health.schedule(service, is_grpc),
             healthy_within: self.health.healthy_within.map(|limit| limit.0),
             finish_answers: self.finish_answers.map(|limit| limit.0),
@@ -224,7 +225,7 @@ impl AgentArgs {
         gate: GateConfig,
         command: ServerCommand,
     ) -> Result<GatedServer, UserError> {
-        if self.task.on_move == SocketsOnMove::Keep {
+        if self.task.on_move == Some(SocketsOnMove::Keep) {
             return Err(UserError::new("--on-move keep does not go with --gate")
                 .because("a gate closes the sockets of each key that leaves"));
         }

@@ -37,19 +37,22 @@ pub(super) struct TaskInfoArgs {
     #[arg(long, env = "MANDOLINE_GRACE", default_value_t = GRACE, value_name = "DURATION")]
     grace: HumanDuration,
     /// What proxies do with a server's WebSockets when their key moves. A route's `on_move`
-    /// overrides this option
-    #[arg(long, env = "MANDOLINE_ON_MOVE", value_enum, default_value_t = SocketsOnMove::Close)]
-    pub(super) on_move: SocketsOnMove,
+    /// overrides this option [default: close-all, or close with --gate]
+    #[arg(long, env = "MANDOLINE_ON_MOVE", value_enum)]
+    pub(super) on_move: Option<SocketsOnMove>,
 }
 
 impl TaskInfoArgs {
-    pub(super) fn to_config(&self) -> TaskConfig {
+    pub(super) fn to_config(&self, has_gate: bool) -> TaskConfig {
+        // A stream that stayed at the old owner would miss all later events of its key. A gate ends
+        // such streams itself.
+        let on_move = if has_gate { SocketsOnMove::Close } else { SocketsOnMove::CloseAll };
         TaskConfig {
             capacity: self.capacity,
             label: self.label.clone(),
             revision: self.revision.clone(),
             grace: self.grace.0,
-            on_move: self.on_move,
+            on_move: self.on_move.unwrap_or(on_move),
         }
     }
 }

@@ -72,7 +72,7 @@ fn a_stop_that_cannot_store_a_key_counts_the_loss() {
 #[test]
 fn a_plain_agent_stops_its_server_after_the_requests_that_proxies_have_there() {
     let scene = Scene::start("report_every: 5s\n");
-    let start = |name| start_plain(&scene, name, &["--on-move", "close-all"]);
+    let start = |name| start_plain(&scene, name, &[]);
     let mut a = start("a");
     let (_proxy, front) = scene.proxy();
     let mut events = Caller::send(front, "/ann/events", CLOSE);
