@@ -36,7 +36,7 @@ pub(crate) enum PauseCommand {
     /// Examples:
     ///   mandoline pause add --job kv --for 30s --why 'schema change'
     ///   mandoline pause add --job kv --slice 0000000000000000..3fffffffffffffff --for 1m --release-over 10s
-    ///   mandoline pause add --host shop.example.com --path /carts --method PUT,POST --for 30s --then fail
+    ///   mandoline pause add --host shop.example.com --path /carts --method PUT,POST --for 30s --then go-on
     ///   mandoline pause add --job kv --for 30s --json | jq -r .pause      # its id
     #[command(verbatim_doc_comment)]
     Add {
@@ -147,9 +147,9 @@ impl From<ScopeArgs> for PauseScope {
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
 pub(crate) enum ExpiryAction {
     /// Proxies release them over the time in --release-over
-    #[default]
     GoOn,
-    /// Proxies respond to them with 503
+    /// Proxies respond to them with 503, because your maintenance may still be running
+    #[default]
     Fail,
 }
 

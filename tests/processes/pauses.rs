@@ -77,6 +77,7 @@ fn a_pause_is_added_followed_ended_and_gone_and_nonsense_is_refused() {
     assert_eq!((&listed[0]["pause"], &listed[0]["state"]), (&"p1".into(), &"holding".into()));
     assert_eq!(listed[0]["scope"]["methods"], serde_json::json!(["PUT", "POST"]));
     assert_eq!((&listed[0]["why"], &listed[0]["for"]), (&"disk swap".into(), &"50s".into()));
+    assert_eq!(listed[0]["then"], "fail");
     node.check(&["pause", "list"], 0, "job kv, path /kv, method PUT or POST  disk swap");
     node.check(&["status"], 0, "requests are paused: p1");
     reaches(&early, "p1 holding");
@@ -249,7 +250,7 @@ fn a_proxy_holds_while_it_is_paused_and_lets_go_by_its_own_clock_with_the_assign
     });
 
     // Ended by the proxy's clock. The request must arrive before that, even on a slow machine.
-    add_pause(&node, "10s", &["--release-over", "0s"]);
+    add_pause(&node, "10s", &["--release-over", "0s", "--then", "go-on"]);
     let holds = || {
         let page = metrics_page(local(ports[2]));
         page.contains("pause=\"p2\"")
