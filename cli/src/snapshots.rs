@@ -9,6 +9,7 @@ use mandoline_assigner::raft::backup::{self, Backup, BackupError};
 use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
 use mandoline_cli_support::output::OutputArgs;
 use mandoline_cli_support::text_table::TextTable;
+use mandoline_core::model::abilities::TaskState;
 use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
 use serde_json::json;
@@ -48,8 +49,7 @@ pub(crate) enum SnapshotCommand {
     /// restore on the first node of the --peers list, and start all nodes.
     ///
     /// Tasks and callers reconnect by themselves. The keys of exclusive jobs have no owner for the
-    /// first minute, because the old owners may still be serving them. Tasks discard the state that
-    /// moves with their keys.
+    /// first minute, because the old owners may still be serving them.
     ///
     /// Example: mandoline snapshot restore backup.snapshot --data-dir /var/lib/mandoline
     Restore {
@@ -63,6 +63,9 @@ pub(crate) enum SnapshotCommand {
             default_value = "mandoline-data"
         )]
         data_dir: PathBuf,
+        /// Restore although the tasks of a job without a store then discard their state
+        #[arg(long)]
+        force: bool,
     },
 }
 
@@ -74,7 +77,7 @@ pub(crate) async fn run(command: SnapshotCommand) -> Result<ExitCode, UserError>
             let (content, backup) = read(&file)?;
             print_summary(output, &backup, content.len());
         }
-        SnapshotCommand::Restore { file, data_dir } => restore(&file, &data_dir)?,
+        SnapshotCommand::Restore { file, data_dir, force } => restore(&file, &data_dir, force)?,
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -155,8 +158,24 @@ async fn fetch(client: &AssignerClient) -> Result<Vec<u8>, UserError> {
     client.ask(pb::SaveSnapshotRequest {}, call).await
 }
 
-fn restore(file: &Path, data_dir: &Path) -> Result<(), UserError> {
+fn restore(file: &Path, data_dir: &Path, is_forced: bool) -> Result<(), UserError> {
     let (content, backup) = read(file)?;
+    let jobs_with = |has: fn(&TaskState) -> bool| {
+        let jobs = backup.state.jobs.iter().filter(move |(_, job)| {
+            job.assignment.tasks.values().any(|task| has(&task.info.abilities.state))
+        });
+        jobs.map(|(name, _)| name.as_str()).collect::<Vec<_>>()
+    };
+    let in_memory = jobs_with(TaskState::is_only_copy);
+    if !in_memory.is_empty() && !is_forced {
+        let jobs = in_memory.join(" and job ");
+        return Err(UserError::new("the snapshot was not restored")
+            .because(format!(
+                "the tasks of job {jobs} would discard the state in their memory, because their keys get new owners"
+            ))
+            .try_this("to keep that state, bring a majority of the old nodes back instead. If you cannot, add --force"));
+    }
+
     backup::place(data_dir, &content).map_err(|error| {
         let failed = UserError::new("the snapshot was not restored").because(&error);
         match error {
@@ -171,20 +190,11 @@ fn restore(file: &Path, data_dir: &Path) -> Result<(), UserError> {
         count(backup.state.jobs.len(), "job"),
         saved_at.unwrap_or_default()
     );
-    for (name, job) in &backup.state.jobs {
-        let tasks = || job.assignment.tasks.values().map(|task| &task.info);
-        if tasks().any(|task| task.abilities.state.store().is_some()) {
-            eprintln!(
-                "warning: the store of job {name} refuses the restored cluster, so run \
-                 `mandoline store bind {name} --take-over` once the node has started"
-            );
-        }
-        if tasks().any(|task| task.abilities.state.is_only_copy()) {
-            eprintln!(
-                "warning: when the node starts, the tasks of job {name} discard the state in their memory, because \
-                 their keys get new owners. To keep it, bring a majority of the old nodes back instead"
-            );
-        }
+    for name in jobs_with(|state| state.store().is_some()) {
+        eprintln!(
+            "warning: the store of job {name} refuses the restored cluster, so run \
+             `mandoline store bind {name} --take-over` once the node has started"
+        );
     }
     Ok(())
 }

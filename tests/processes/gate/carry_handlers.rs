@@ -36,14 +36,16 @@ fn a_drain_warns_if_no_key_had_any_state() {
 }
 
 #[test]
-fn a_restore_warns_that_it_discards_carried_memory() {
+fn a_restore_that_discards_carried_memory_needs_force() {
     let (scene, _a, _b) = carriers::<Server>(EXCLUSIVE);
     let dir = tempfile::tempdir().unwrap();
     let [file, data] = ["saved", "data"].map(|name| dir.path().join(name).display().to_string());
     scene.run(&format!("snapshot save {file}"));
     let output = run(&["snapshot", "restore", &file, "--data-dir", &data]);
-    let warning = text(&output.stderr);
-    assert!(output.status.success() && warning.contains("job rooms discard"), "{warning}");
+    let refusal = text(&output.stderr);
+    assert!(!output.status.success() && refusal.contains("job rooms would discard"), "{refusal}");
+    assert!(!dir.path().join("data").exists());
+    assert!(run(&["snapshot", "restore", &file, "--data-dir", &data, "--force"]).status.success());
 }
 
 #[test]

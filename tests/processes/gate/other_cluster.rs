@@ -51,7 +51,7 @@ fn a_task_with_state_joins_a_restored_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let [file, data] = ["saved", "data"].map(|name| path_in(dir.path(), name));
     scene.run(&format!("snapshot save {file}"));
-    assert_success(&run(&["snapshot", "restore", &file, "--data-dir", &data]));
+    assert_success(&run(&["snapshot", "restore", &file, "--data-dir", &data, "--force"]));
     let _restored = replace_node(&mut scene, &data);
 
     // A restored exclusive job has no sessions, so a task in its list has joined anew.

@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::data_copy::{DataCopy, assert_held, assert_metrics};
-use super::early_data::compare;
+use super::early_data::{assert_has_stored_pauses, compare};
 use super::{read_stored, send};
 use crate::hooked_agents::AgentOptions;
 use crate::hooked_server::Hook;
@@ -132,9 +132,8 @@ pub(super) fn assigner_data(commit: &str, is_restored: bool) -> DataCopy {
     let data = DataCopy::new(commit, &[ASSIGNER, PEER]);
     if is_restored {
         std::fs::remove_dir_all(data.path("a")).unwrap();
-        let output =
-            data.command("snapshot restore cluster.snapshot --data-dir a").output().unwrap();
-        assert_success(&output);
+        let restore = "snapshot restore cluster.snapshot --data-dir a --force";
+        assert_success(&data.command(restore).output().unwrap());
     }
     data
 }
@@ -181,8 +180,8 @@ fn an_assigner_has_all_records_after_a_restore_too() {
         }
         for entry in read_stored(&format!("{commit}/found.txt")).split("\n$ ").skip(1) {
             let (command_line, then) = entry.split_once('\n').expect("an answer follows");
-            // A restored pause depends on the clock, so it has a test of its own.
-            if command_line != "pause list" || !is_restored {
+            // A pause depends on the clock, so it has tests of its own.
+            if command_line != "pause list" {
                 let now = run_json(&data, "ann", command_line);
                 compare(&serde_json::from_str(then).unwrap(), &now, command_line, &mut differs);
             }
@@ -373,6 +372,23 @@ fn a_proxy_has_the_pause_of_its_cache() {
         let proxy = data.address(PROXY);
         let admin = data.address(ADMIN);
         assert_held(proxy, admin, "a.example/kv/held", "pause_held{pause=\"p1\"}");
+    }
+}
+
+#[test]
+#[ignore = "needs libfaketime"]
+fn a_restarted_assigner_keeps_a_pause_until_its_original_time() {
+    for Pack { commit, during_pause, after_pause, .. } in PACKS {
+        let data = assigner_data(commit, false).with_clock(during_pause);
+        let assigner = start_assigner(&data, false);
+        assert_has_stored_pauses(commit, &run_json(&data, "ann", "pause list"));
+        drop(assigner);
+
+        let data = assigner_data(commit, false).with_clock(after_pause);
+        let _assigner = start_assigner(&data, false);
+        until("the leader to end the pause", || {
+            (run_json(&data, "ann", "pause list")[0]["state"] != "holding").then_some(())
+        });
     }
 }
 
