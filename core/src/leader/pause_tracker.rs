@@ -1,8 +1,8 @@
 //! Tracks pauses on the leader: when each is over, and whether matching requests are still in
 //! flight.
 //!
-//! All of this is soft state. A new leader counts each pause from when it began to lead. Until
-//! every proxy has had time to report, it does not declare any pause quiet.
+//! All of this is soft state. A new leader learns the age of each pause from the log. Until every
+//! proxy has had time to report, it does not declare any pause quiet.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::log::command::Command;
 use crate::model::generation::Generation;
 use crate::model::time::Time;
 use crate::proxies::pause_flags::{
-    AtEnd, Flags, PAUSES_MAX, PauseCounts, PauseId, PausePhase, PauseReport,
+    AtEnd, Flags, PAUSES_MAX, PauseAges, PauseCounts, PauseId, PausePhase, PauseReport,
 };
 
 /// How often a proxy reports without a change.
@@ -26,6 +26,9 @@ const CLEAR_AFTER: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// When to repeat a proposal without a result, because it may be lost.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How far a new leader's date may be ahead of the previous leader's without ending a pause early.
+/// This is ten times the difference that raises an alarm.
+pub const DATE_TOLERANCE: Duration = Duration::from_secs(10);
 
 /// The leader's view of all pauses.
 #[derive(Clone, Debug)]
@@ -97,6 +100,21 @@ impl PauseTracker {
         let mut pauses = Self { began: now, known, proxies };
         pauses.sync(now, flags);
         pauses
+    }
+
+    /// Shortens each pause by the age that it had when this leader began. Otherwise a pause that is
+    /// long over would stay in the log for its whole duration again, and every proxy that starts in
+    /// that time would hold requests.
+    pub fn subtract_ages(&mut self, ages: &PauseAges) {
+        for (id, age) in &ages.0 {
+            if let Some(known) = self.known.get_mut(id)
+                && known.phase == PausePhase::Holding
+            {
+                let age = age.saturating_sub(DATE_TOLERANCE);
+                known.until = self.began + known.until.since(self.began).saturating_sub(age);
+                known.due = known.until;
+            }
+        }
     }
 
     /// Updates the pauses after a change of the flags.

@@ -3,7 +3,7 @@
 //!
 //! A pause has a duration, not an end time. Each proxy starts its own clock when it first hears of
 //! the pause, so the pause ends even if no assigner is left. The leader removes a pause from the
-//! log when the pause is over by its own clock.
+//! log when the pause is over by its own clock. A new leader goes on from the pause's age.
 //!
 //! A proxy reacts to a new version of the flags as follows:
 //!
@@ -300,8 +300,8 @@ pub struct PauseCounts {
     pub held: u64,
 }
 
-/// How long each pause had lasted before this process began, if its predecessor has left that
-/// information.
+/// How long each pause had lasted before this process or this leader began, as far as that is
+/// known.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PauseAges(pub BTreeMap<PauseId, Duration>);
 

@@ -63,8 +63,10 @@ fn an_assigner_has_everything_that_its_disk_held() {
             let (then, now) = (generation_of(then), generation_of(now));
             assert!(then.0 == now.0 && then.1 <= now.1, "{then:?} of {version} is {now:?}");
         }
-        let pauses = json(&["pause", "list", "-o", "json", "--assigners", &client]);
-        assert_eq!((&pauses[0]["pause"], &pauses[0]["scope"]["job"]), (&"p1".into(), &"kv".into()));
+        // A pause with a record depends on the clock, so it has a test of its own.
+        if !WITH_RECORDS.contains(&version) {
+            assert_pauses_kv(&json(&["pause", "list", "-o", "json", "--assigners", &client]));
+        }
         if WITH_DOCUMENTS.contains(&version) {
             let list = json(&["config", "list", "-o", "json", "--assigners", &client]);
             let names: Vec<_> =
@@ -82,6 +84,37 @@ fn an_assigner_has_everything_that_its_disk_held() {
             assert_eq!(of(&["job", "history", "kv"])[0]["version"], 1);
         }
     }
+}
+
+fn assert_pauses_kv(pauses: &Value) {
+    assert_eq!((&pauses[0]["pause"], &pauses[0]["scope"]["job"]), (&"p1".into(), &"kv".into()));
+}
+
+/// Compares the output of `pause list` with that of the version that stored the data.
+pub(super) fn assert_has_stored_pauses(commit: &str, now: &Value) {
+    let transcript = read_stored(&format!("{commit}/found.txt"));
+    let then = transcript.lines().skip_while(|line| *line != "$ pause list").nth(1).unwrap();
+    let mut differs = vec![];
+    compare(&serde_json::from_str(then).unwrap(), now, "pause list", &mut differs);
+    assert!(differs.is_empty(), "{commit}\n{}", differs.join("\n"));
+}
+
+#[test]
+#[ignore = "needs libfaketime"]
+fn an_assigner_has_the_recorded_pauses_that_are_not_over() {
+    let pauses = |commit: &str, time| {
+        // The ports only stand for two free ones.
+        let data = DataCopy::new(commit, &[1, 2]).with_clock(time);
+        let (client, peer) = (data.address(1), data.address(2));
+        let line = format!("assigner --data-dir a --listen {client} --peer-listen {peer}");
+        let _assigner = data.start(&line, "assigner: callers at ");
+        until("it to read its log", || {
+            let pauses = json(&["pause", "list", "-o", "json", "--assigners", &client.to_string()]);
+            pauses.get(0).is_some().then_some(pauses)
+        })
+    };
+    assert_pauses_kv(&pauses("cbd97f5", "2026-12-23 12:13:00"));
+    assert_has_stored_pauses("8fcb333", &pauses("8fcb333", "2026-12-23 16:30:00"));
 }
 
 #[test]
@@ -218,8 +251,8 @@ fn an_assigner_has_all_that_8fcb333_kept_after_a_restore_too() {
                     let what = last["what"].as_str().unwrap();
                     assert!(what.starts_with(last_change), "{what}");
                 }
-                // A restored pause ends when it would have ended without the restore.
-                "pause list" if is_restored => continue,
+                // A pause depends on the clock, so it has a test of its own.
+                "pause list" => continue,
                 _ => {}
             }
             compare(&serde_json::from_str(line).unwrap(), &now, command_line, &mut differs);

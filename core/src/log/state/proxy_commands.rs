@@ -4,14 +4,28 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::log::command::Command;
 use crate::log::feature::Feature;
 use crate::log::state::{Applied, ClusterState, CommandError, CommandReply};
+use crate::model::wall_time::WallTime;
 use crate::proxies::document_store::DocumentEdit;
 use crate::proxies::pause_flags::{
-    PAUSES_MAX, Pause, PauseId, PauseOrder, PausePhase, check_release,
+    PAUSES_MAX, Pause, PauseAges, PauseId, PauseOrder, PausePhase, check_release,
 };
 
 impl ClusterState {
+    /// Returns how long each pause has lasted at least, by the record of changes. A pause without a
+    /// record has no age.
+    pub fn pause_ages(&self, now: WallTime) -> PauseAges {
+        let age = |pause: &Pause| {
+            // A record has no id. The newest record of an equal pause is not older than this pause.
+            let what = self.describe(&Command::AddPause { order: pause.order.clone() });
+            let change = self.changes.iter().rfind(|change| *change.what == what)?;
+            Some((pause.id, now.since(change.at)))
+        };
+        PauseAges(self.flags.pauses.values().filter_map(age).collect())
+    }
+
     pub(super) fn add_pause(&mut self, order: PauseOrder) -> Applied {
         order.check()?;
         if let Some(job) = &order.scope.job {
