@@ -41,6 +41,12 @@ pub(super) struct TestProxy {
 
 impl TestProxy {
     pub(super) fn start(folder: &Path, number: usize, source: &str) -> Self {
+        let mut proxy = Self::spawn(folder, number, source);
+        proxy.process.line("proxy: requests for");
+        proxy
+    }
+
+    fn spawn(folder: &Path, number: usize, source: &str) -> Self {
         let [requests, admin] = free_addresses();
         let file = folder.join(format!("proxy-{number}.yaml"));
         let config = format!(
@@ -49,8 +55,7 @@ impl TestProxy {
               routes: [{{name: own, path: /own, job: kv, key: host}}]}}"
         );
         std::fs::write(&file, config).unwrap();
-        let mut process = Process::start(&["proxy", "--config", file.to_str().unwrap()]);
-        process.line("proxy: requests for");
+        let process = Process::start(&["proxy", "--config", file.to_str().unwrap()]);
         Self { admin, requests, file, process }
     }
 
@@ -127,6 +132,25 @@ fn documents_reach_ten_proxies_and_outlive_the_assigners() {
     for path in ["/own", "/hello", "/other"] {
         restarted.reaches(path, true);
     }
+}
+
+#[test]
+fn a_new_proxy_takes_no_request_before_it_has_its_documents() {
+    let mut scene = Scene::start(&[]);
+    scene.set("routes/hello.yaml", HELLO);
+    scene.node.kill();
+    let [mut waiting, mut stopped] =
+        [0, 1].map(|number| TestProxy::spawn(scene.dir.path(), number, &scene.assigner));
+    for proxy in [&waiting, &stopped] {
+        proxy.process.until_logged("until it has its documents");
+        assert!(ask(proxy.requests, "GET", "/own", "").is_none());
+    }
+    stopped.process.terminate().unwrap();
+    assert_eq!(stopped.process.ended(), Some(0));
+
+    scene.node.start_again();
+    waiting.process.line("proxy: requests for");
+    waiting.reaches("/hello", true);
 }
 
 #[test]

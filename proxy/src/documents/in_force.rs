@@ -17,6 +17,7 @@ use tracing::{error, info, warn};
 
 use crate::documents::updates::{self, ChosenDocuments};
 use crate::file::built_config::BuiltConfig;
+use crate::file::sections::documents::DocumentsSection;
 use crate::file::settings::{ProxyFile, ProxySettings};
 use crate::file::watched_files::{self, NamedFiles, WatchedFiles};
 use crate::services::ProxyServices;
@@ -24,6 +25,8 @@ use crate::services::ProxyServices;
 /// The time for the first documents to arrive, if none are cached. They come with the first
 /// response, in milliseconds.
 const FIRST_DOCUMENTS_TIMEOUT: Duration = Duration::from_secs(5);
+/// A replay of the log has no pause this long, unless its machine is overloaded.
+const REPLAY_PAUSE: Duration = Duration::from_secs(2);
 
 /// The documents of a running proxy.
 #[derive(Default)]
@@ -51,7 +54,7 @@ struct DocumentSource {
 
 impl DocumentsInForce {
     /// Begins with the cached documents, and follows the newest. If none are cached, waits for the
-    /// first.
+    /// first. Safe to cancel.
     pub(crate) async fn start(
         settings: &ProxySettings,
         services: &mut ProxyServices,
@@ -65,9 +68,21 @@ impl DocumentsInForce {
         let Some(mut newest) = services.newest_documents() else { return Ok(started) };
         let has_none = started.in_force.by_name.is_empty();
         if has_none && timeout(FIRST_DOCUMENTS_TIMEOUT, newest.changed()).await.is_err() {
-            warn!(
-                "No assigner has sent documents yet, and none are cached; the proxy starts without them"
-            );
+            // Without a document's rules and routes, a wider route could take a request that has
+            // to be authenticated or refused. Even a cluster without documents sends their version.
+            let includes = settings.args.sections.documents.as_ref();
+            if includes.is_some_and(DocumentsSection::includes_any)
+                && started.in_force.version == Generation::ZERO
+            {
+                warn!(
+                    "Proxy takes no requests until it has its documents: check the assigners, and that it has the permission `proxy`"
+                );
+                drop(newest.changed().await);
+                // An assigner that has just started replays its log, and so sends old versions.
+                while let Ok(Ok(())) = timeout(REPLAY_PAUSE, newest.changed()).await {}
+            } else {
+                warn!("No assigner has sent documents yet; the proxy starts without them");
+            }
         }
         started.source = Some(DocumentSource { newest, seen: DocumentRevisions::new(), cache });
         Ok(started)

@@ -65,7 +65,11 @@ pub async fn run(mut args: ProxyArgs) -> Result<ExitCode, UserError> {
     let mut proxy_services =
         ProxyServices::new(access.clone(), served_hub, settings.id()).with_peers(peers_at, &stop);
     let lender = Routes::new(proxy_services.limit_lender());
-    let mut documents = DocumentsInForce::start(&settings, &mut proxy_services).await?;
+    let starting = DocumentsInForce::start(&settings, &mut proxy_services);
+    let Some(documents) = leaving.run_until_cancelled(starting).await else {
+        return Ok(ExitCode::SUCCESS);
+    };
+    let mut documents = documents?;
     let NextConfig { settings, built, documents: chosen } =
         documents.build(&file, FIRST_TEXTS_TIMEOUT, &mut watched).await?;
     settings.warnings().iter().for_each(log_warning);

@@ -114,6 +114,11 @@ struct IncludedShield {
 }
 
 impl DocumentsSection {
+    /// Returns true if documents may have more of the configuration.
+    pub(crate) const fn includes_any(&self) -> bool {
+        !self.include.is_empty()
+    }
+
     /// Returns true if a document has more of the configuration.
     pub(crate) fn includes(&self, name: &DocumentName) -> bool {
         name.as_str() != PURGES_DOCUMENT
