@@ -460,6 +460,7 @@ fn what_a_proxy_cannot_use_is_refused_before_it_starts() {
             "the gateway us=10.8.0.1:8080 is given twice",
         ),
         (&["--region", "eu", "--region", "us"], "cannot be used multiple times"),
+        (&["--region", "eu", gateway[0], gateway[1]], "would cross the network in plain text"),
         (&["--region", "e u"], "\"e u\" is no region"),
         (&["--region", "eu", "--gateway", "10.8.0.1:8080"], "give REGION=HOST:PORT"),
         (&["--region", "eu", "--gateway", "us=10.8.0.1"], "is no address: give host:port"),

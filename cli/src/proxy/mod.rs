@@ -28,7 +28,6 @@ use mandoline_proxy::process;
 ///   assigners: ['10.0.0.1:7400', '10.0.0.2:7400']
 ///   cache: /var/lib/mandoline/kv.assignment
 ///   region: eu
-///   gateways: ['us=gw1.us.example:8080', 'us=gw2.us.example:8080']
 ///
 /// Instead of job and key, a file can have routes to several jobs (see docs/proxy.md and
 /// `mandoline proxy schema`):

@@ -11,6 +11,7 @@ use mandoline_config_values::yaml_file::deserializer::Spanned;
 use mandoline_core::model::closest::closest;
 use mandoline_core::model::name::JobName;
 use mandoline_core::model::user_error::UserError;
+use mandoline_distributor::connect::is_loopback;
 use mandoline_upstream::demanded_tls::OwnCertificate;
 use mandoline_upstream::tls::UpstreamTlsFiles;
 use mandoline_upstream::transport::UpstreamTransport;
@@ -174,7 +175,15 @@ impl ProxySettings {
         match (self.region(), gateways.first()) {
             (Some(region), _) => {
                 let known = (region, gateways);
-                plan::gateways(&known).map(|_| Some(known))
+                plan::gateways(&known)?;
+                let remote = known.1.iter().find(|it| !is_loopback(&it.address));
+                match remote.filter(|_| self.args.access.insecure != Some(true)) {
+                    None => Ok(Some(known)),
+                    Some(gateway) => Err(UserError::new(format!(
+                        "requests to the gateway {gateway} would cross the network in plain text"
+                    ))
+                    .try_this("give --insecure if a tunnel or a private network joins the regions. Otherwise name a TLS proxy on loopback, or leave the gateway out, so that requests go straight to the tasks")),
+                }
             }
             (None, None) => Ok(None),
             (None, Some(gateway)) => Err(UserError::new(format!(

@@ -38,7 +38,8 @@ pub struct ProxyArgs {
     #[cfg_attr(test, schemars(with = "Option<Text<SocketAddr>>", extend("default" = "127.0.0.1:8080")))]
     pub listen: Option<SocketAddr>,
     /// Address for operators: status page (/), /metrics, /livez, /readyz, /explain and /reload.
-    /// Anyone who can reach it can reload the configuration [default: 127.0.0.1:7480]
+    /// Other machines get only the probes, /metrics and /jwks.json, unless you give --insecure
+    /// [default: 127.0.0.1:7480]
     #[arg(long, env = "MANDOLINE_ADMIN", value_name = "IP:PORT")]
     #[cfg_attr(test, schemars(with = "Option<Text<SocketAddr>>", extend("default" = "127.0.0.1:7480")))]
     pub admin: Option<SocketAddr>,
@@ -106,7 +107,7 @@ pub struct ProxyArgs {
     pub region: Option<Text<Region>>,
     /// A gateway of another region, such as one of its proxies. It gets the requests for keys of
     /// that region. Repeat the option for more gateways. If a region has no gateway, requests go
-    /// straight to its tasks
+    /// straight to its tasks. A gateway gets no TLS, so off loopback it needs --insecure
     #[arg(
         long = "gateway",
         env = "MANDOLINE_GATEWAYS",

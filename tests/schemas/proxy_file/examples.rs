@@ -18,7 +18,7 @@ pub(super) const GOOD: &[&str] = &[
     "{listen: '127.0.0.1:8080', admin: '[::1]:7480', id: edge-1}",
     "{job: carts, key: header:x-user, cache: /tmp/carts}",
     "{assigners: ['a:7400', 'b:7400'], watch_peers: ['c:7400'], zone: a}",
-    "{region: eu, gateways: ['us=gw:80']}",
+    "{region: eu, gateways: ['us=gw:80'], access: {insecure: true}}",
     "{documents: {include: ['routes/*', 'x*', a.yaml], cache: documents}}",
     "{documents: {include: ['x*', {documents: 'routes/a*', hosts: a.org, jobs: a}], cache: documents}}",
     "{documents: {include: [{documents: a.yaml, hosts: [a.org, '*.a.org'], jobs: [a, b]}], cache: documents}}",
@@ -50,6 +50,8 @@ pub(super) const GOOD: &[&str] = &[
     "{idempotency_keys: true}",
     "{auth: {a: {jwt: {keys: keys.json}, from: 'cookie:s'}, b: {api_keys: partners.keys}}, routes: [{job: kv, auth: [a, b, anonymous]}]}",
     "{auth: {a: {jwt: {keys: keys.json, subject: client_id}}}}",
+    "{auth: {a: {jwt: {keys: 'http://127.0.0.1:9/keys', issuers: [us]}}}}",
+    "{auth: {a: {jwt: {keys: 'http://127.0.0.1:9/keys', issuers: []}}}}",
     "{auth: {a: {service: {url: 'grpc://127.0.0.1:9', timeout: 2s}}}}",
     "{auth: {a: {service: {url: 'https://a/b', subject: x-user}}}}",
     "{verified_headers: {}}",
@@ -77,6 +79,8 @@ pub(super) const GOOD: &[&str] = &[
     "{traces: {otlp: 'http://127.0.0.1:4317', share: 0.5%}}",
     "{lookups: {shops: {sqlite: {file: shops.db, query: select 1}, ttl: 0s, negative_ttl: 1s, stale: 1h, timeout: 200ms, cache_bytes: 1MiB}}, routes: [{job: kv, key: host, lookup: shops}]}",
     "{lookups: {shops.1: {postgres: {address: 'db:5432', user: proxy, database: shops, query: 'select shard from shops where domain = $1', listen: shops}}}}",
+    "{lookups: {s: {postgres: {address: 'db:1', user: a, password_file: partners.keys, insecure: true, database: b, query: c}}}}",
+    "{lookups: {s: {postgres: {address: 'localhost:1', user: a, password_file: partners.keys, database: b, query: c}}}}",
     "{lookups: {s: {postgres: {address: 'unix:/run/postgresql/.s.PGSQL.5432', user: proxy, database: shops, query: select 1}}}}",
     "{lookups: {s: {http: {url: 'http://127.0.0.1:9000/shards?of={key}', field: /shop/shard}}}}",
 ];
@@ -331,6 +335,11 @@ pub(super) const FAULTS: &[(&str, &str)] = &[
     ),
     ("auth:\n  a: {api_keys: carts.lua}\n", "proxy.yaml:2:6: the API keys in "),
     ("auth:\n  a: {jwt: {keys: carts.lua}}\n", "proxy.yaml:2:6: the keys in "),
+    ("auth:\n  a: {jwt: {keys: 'https://a/b'}}\n", "proxy.yaml:2:6: keys from a URL need issuers"),
+    (
+        "lookups:\n  a: {postgres: {address: 'db:1', user: a, password_file: partners.keys, database: b, query: c}}\n",
+        "proxy.yaml:2:6: a password for a database on another host needs tls",
+    ),
     ("auth:\n  a: {jwt: {keys: 'ftp://a/b'}}\n", "proxy.yaml:2:6: \"ftp://a/b\" is not a URL"),
     (
         "auth:\n  a: {api_keys: partners.keys, from: json(/key)}\n",

@@ -66,9 +66,9 @@ pub(crate) struct AuthSection {
 struct JwtSection {
     /// The issuer's JWK set: its `jwks_uri`, a file, or `document:NAME`.
     keys: String,
-    /// The accepted values of `iss`. By default any issuer passes.
-    #[serde(default)]
-    issuers: Vec<String>,
+    /// The accepted values of `iss`. With `[]`, any issuer passes. That is the default for keys in
+    /// a file or a document, while a `jwks_uri` needs this field.
+    issuers: Option<Vec<String>>,
     /// The accepted values of `aud`. By default only tokens without `aud` pass.
     #[serde(default)]
     audiences: Vec<String>,
@@ -155,13 +155,18 @@ fn api_keys(file: &Path, texts: &NamedTexts) -> Result<ProofPlan, UserError> {
 impl JwtSection {
     fn proof(&self, texts: &NamedTexts) -> Result<ProofPlan, UserError> {
         let rules = TokenRules {
-            issuers: self.issuers.clone(),
+            issuers: self.issuers.clone().unwrap_or_default(),
             audiences: self.audiences.clone(),
             subject: self.subject.clone(),
         };
         // A key set with a checksum never changes, so it is fetched once.
         if self.keys.contains("://") && RemoteText::parse(&self.keys).is_none() {
             let url: ServiceUrl = self.keys.parse().map_err(UserError::new)?;
+            if self.issuers.is_none() {
+                return Err(UserError::new("keys from a URL need issuers")
+                    .because("a provider may sign the tokens of all its customers with the same keys")
+                    .try_this("add the `iss` of your tokens, as in issuers: ['https://login.example.com/']. To accept any issuer, write issuers: []"));
+            }
             let tls = tls_to(&url, url.is_secure, self.tls.as_ref(), &texts.folder)?;
             return Ok(ProofPlan::TokenOf(rules, (url, tls)));
         }

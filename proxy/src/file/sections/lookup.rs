@@ -6,6 +6,7 @@ use std::time::Duration;
 use mandoline_config_values::text::Text;
 use mandoline_config_values::yaml_file;
 use mandoline_core::model::user_error::UserError;
+use mandoline_distributor::connect::is_loopback;
 use mandoline_upstream::transport::Endpoint;
 use serde::Deserialize;
 
@@ -64,6 +65,9 @@ struct PostgresSection {
     address: Text<Endpoint>,
     /// Requires TLS, which alone proves the server's identity.
     tls: Option<TaskTlsSection>,
+    /// Logs in at another host without `tls`, although others on the way can get the password.
+    #[serde(default)]
+    insecure: bool,
     /// The user for the login.
     #[cfg_attr(test, schemars(length(min = 1)))]
     user: String,
@@ -157,10 +161,16 @@ const CACHE_MIN_BYTES: usize = 64 << 10;
 
 impl PostgresSection {
     fn table(&self, base_dir: &Path) -> Result<PostgresTable, UserError> {
+        let Text(endpoint) = self.address.clone();
+        let is_remote = matches!(&endpoint, Endpoint::Tcp(address) if !is_loopback(address));
+        if is_remote && self.password_file.is_some() && self.tls.is_none() && !self.insecure {
+            return Err(UserError::new("a password for a database on another host needs tls")
+                .because("anybody on the network could pose as the database, and ask for it")
+                .try_this("add tls, or insecure: true in a network that nobody else can reach"));
+        }
         let password = self.password_file.as_ref();
         let password =
             password.map(|path| yaml_file::read_text(&base_dir.join(path))).transpose()?;
-        let Text(endpoint) = self.address.clone();
         let table = PostgresTable {
             endpoint,
             tls: self.tls.as_ref().map(|tls| tls.load(base_dir)).transpose()?,
