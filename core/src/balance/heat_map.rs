@@ -1,8 +1,8 @@
 //! The load of a job over keys and time, for people: where it was hot, and when.
 //!
-//! All keys are divided into ranges of the same width. Each minute adds a column with the load of
-//! each range. A cell has two bytes, so a day's worth of jobs fits into a fixed amount of memory.
-//! With many jobs, their maps get coarser.
+//! All keys are divided into ranges of the same width. Each minute adds a column with the highest
+//! load of each range, so that a short burst stays visible. A cell has two bytes, so a day's worth
+//! of jobs fits into a fixed amount of memory. With many jobs, their maps get coarser.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -23,7 +23,7 @@ const RANGES_MIN: usize = 64;
 /// fit.
 const CELL_SCALE: f64 = 1_400.0;
 
-/// The load of each range in one minute.
+/// The highest load of each range in one minute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HeatColumn {
     /// The minute since 1970.
@@ -37,6 +37,12 @@ impl HeatColumn {
     /// Returns the loads, from the lowest keys to the highest.
     pub fn loads(&self) -> impl ExactSizeIterator<Item = Load> {
         self.cells.iter().map(|cell| Load::from_milli(decode(*cell)))
+    }
+
+    /// Keeps the higher value of each figure.
+    fn raise_to(&mut self, other: &Self) {
+        self.busiest = self.busiest.max(other.busiest);
+        self.cells.iter_mut().zip(&other.cells).for_each(|(cell, new)| *cell = (*cell).max(*new));
     }
 
     /// Adds up neighbours until there are no more than `ranges`.
@@ -64,7 +70,8 @@ impl Default for HeatMaps {
 }
 
 impl HeatMaps {
-    /// Adds the load of each slice in this minute, and drops columns older than `HEAT_MINUTES`.
+    /// Adds a sample of each slice's load to its minute, and drops columns older than
+    /// `HEAT_MINUTES`.
     pub fn record(
         &mut self,
         job: &JobName,
@@ -75,10 +82,11 @@ impl HeatMaps {
         let map = self.maps.entry(job.clone()).or_default();
         let loads = by_range(slices, self.ranges);
         let cells = loads.into_iter().map(|load| encode(load.milli())).collect();
-        if map.back().is_some_and(|last| last.minute >= minute) {
-            return;
+        let column = HeatColumn { minute, busiest, cells };
+        if let Some(last) = map.back_mut().filter(|last| last.minute >= minute) {
+            return last.raise_to(&column);
         }
-        map.push_back(HeatColumn { minute, busiest, cells });
+        map.push_back(column);
         let oldest = minute.saturating_sub(HEAT_MINUTES as u64 - 1);
         map.retain(|column| column.minute >= oldest);
         let ranges = ranges_for(self.maps.len());
@@ -190,6 +198,17 @@ mod tests {
         assert_eq!(minutes(&maps, 0), [1_001, 1_005, 1_360]);
         maps.retain(|_| false);
         assert_eq!(minutes(&maps, 0), Vec::<u64>::new());
+    }
+
+    #[test]
+    fn a_minute_keeps_a_burst_that_has_ended_within_it() {
+        let mut maps = HeatMaps::default();
+        let job = "kv".parse().unwrap();
+        for load in [0, 100, 0] {
+            maps.record(&job, 7, &[(slice(0, 0), units(load))], None);
+        }
+        let [column] = &maps.columns_after(&job, 0)[..] else { panic!("not one column") };
+        assert_eq!(column.loads().next().map(|load| load.units().round() as u64), Some(100));
     }
 
     #[test]

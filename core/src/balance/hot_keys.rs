@@ -102,6 +102,14 @@ impl HotKeys {
     }
 }
 
+/// Reads a name that lists of hot keys show in place of a key's text: `@` with a hash, or `group`
+/// with a range. Hashing such a name again would lead to another task.
+pub fn shown_hash(name: &str) -> Option<SliceKey> {
+    let group = || name.strip_prefix("group ")?.parse::<Slice>().ok();
+    let group = || group().filter(|slice| *slice == Slice::group_around(slice.first()));
+    SliceKey::from_shown(name).or_else(|| Some(group()?.first()))
+}
+
 /// Gives each single key without a text its text from a list.
 pub fn add_texts<'a>(
     hot: &mut [HotRange],

@@ -10,4 +10,5 @@ pub(crate) mod fatal_rows;
 pub mod plan;
 pub mod planner;
 pub mod sizes;
+pub mod imbalance;
 pub mod heat_map;

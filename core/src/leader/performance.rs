@@ -41,6 +41,8 @@ pub struct TaskPerformance {
     pub latency: Option<Duration>,
     /// The share of its responses that failed, if any are known.
     pub failures: Option<Ratio>,
+    /// The number of these failures in the sample.
+    pub failure_count: usize,
     /// Why it gets fewer keys, if so.
     pub limit: Option<TaskLimit>,
 }
@@ -128,6 +130,7 @@ struct TaskRecord {
     step: StepProgress,
     latency: Option<Duration>,
     failures: Option<Ratio>,
+    failure_count: usize,
     slowness: Slowness,
 }
 
@@ -334,6 +337,7 @@ impl PerformanceMonitor {
             if !is_pending {
                 record.latency = reading.latency();
                 record.failures = reading.failures();
+                record.failure_count = reading.failure_count();
             }
             if task.phase == TaskPhase::Serving {
                 readings.push(reading);
@@ -346,7 +350,8 @@ impl PerformanceMonitor {
     pub(crate) fn of(&self, session: SessionId) -> TaskPerformance {
         let Some(task) = self.tasks.get(&session) else { return TaskPerformance::default() };
         let limit = self.limit_of(session);
-        TaskPerformance { latency: task.latency, failures: task.failures, limit }
+        let TaskRecord { latency, failures, failure_count, .. } = *task;
+        TaskPerformance { latency, failures, failure_count, limit }
     }
 
     /// Returns the tasks that get fewer keys.

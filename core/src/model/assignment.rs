@@ -1,6 +1,6 @@
 //! The tasks that serve each slice of a job, as of one generation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -206,6 +206,11 @@ impl Assignment {
                 assigned.transit.as_deref().is_some_and(|transit| transit.to == session);
             !is_incoming && assigned.replicas.of(session).is_none()
         })
+    }
+
+    /// Counts the tasks. One that reloads has several sessions, and counts once.
+    pub fn task_count(&self) -> usize {
+        self.tasks.values().map(|task| &task.info.name).collect::<BTreeSet<_>>().len()
     }
 
     /// Iterates over the tasks that may be given slices.

@@ -31,6 +31,11 @@ impl SliceKey {
         Self(xxh3_64(key))
     }
 
+    /// Reads a hash as lists of hot keys, alarms and logs show it: `@` and all its 16 digits.
+    pub fn from_shown(text: &str) -> Option<Self> {
+        text.strip_prefix('@').filter(|digits| digits.len() == 16)?.parse().ok()
+    }
+
     /// Hashes a member of a group. All members of a group lie together in a range of 2^32 values,
     /// which can still be split.
     pub fn grouped(group: &[u8], member: &[u8]) -> Self {
@@ -119,6 +124,12 @@ impl FromStr for SliceKey {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_whole_hash_after_an_at_sign_is_no_key() {
+        let texts = ["@00000000000000ff", "@ff", "00000000000000ff", "@annannannannanna"];
+        assert_eq!(texts.map(SliceKey::from_shown), [Some(SliceKey(255)), None, None, None]);
+    }
 
     #[test]
     fn a_drawn_id_has_no_text() {

@@ -93,7 +93,8 @@ impl StoreReport {
     /// Describes the store in a few words, such as `ok, saves take 1.2ms`.
     pub fn summary(&self) -> String {
         let health = match (&self.problem, self.unsaved_keys) {
-            (Some(_), _) => "failing".to_owned(),
+            // The time is that of the last saves that succeeded.
+            (Some(_), _) => return "failing".to_owned(),
             (None, 0) => "ok".to_owned(),
             (None, keys) => format!("{} not saved yet", counted(keys, "key")),
         };

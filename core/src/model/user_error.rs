@@ -43,10 +43,19 @@ impl UserError {
 
     /// Formats the error as one line, for a log.
     pub fn line(&self) -> String {
-        let Self { what, why, try_this } = self;
-        let why = why.iter().map(|why| format!(": {why}"));
-        let hint = try_this.iter().map(|hint| format!("; {hint}"));
-        std::iter::once(what.clone()).chain(why).chain(hint).collect()
+        let hint = self.try_this.iter().map(|hint| format!("; {hint}"));
+        std::iter::once(self.problem()).chain(hint).collect()
+    }
+
+    /// Returns the problem and its cause, without the advice.
+    pub fn problem(&self) -> String {
+        let why = self.why.iter().map(|why| format!(": {why}"));
+        std::iter::once(self.what.clone()).chain(why).collect()
+    }
+
+    /// Returns the advice, if there is any.
+    pub fn advice(&self) -> Option<&str> {
+        self.try_this.as_deref()
     }
 }
 

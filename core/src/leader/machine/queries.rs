@@ -52,6 +52,17 @@ impl Leader {
         self.jobs.get(job).is_some_and(|leader| leader.failures.liveness.is_connected(session))
     }
 
+    /// Returns true if a task has lost its connection or fallen silent. A task that a new leader
+    /// has yet to hear from is neither connected nor away.
+    pub fn is_away(&self, job: &JobName, session: SessionId) -> bool {
+        self.jobs.get(job).is_some_and(|leader| leader.failures.liveness.is_away(session))
+    }
+
+    /// Iterates over the tasks of one job whose servers are unhealthy.
+    pub fn unhealthy_in(&self, job: &JobName) -> impl Iterator<Item = SessionId> {
+        self.jobs.get(job).into_iter().flat_map(|leader| leader.health.unhealthy())
+    }
+
     /// Returns the metrics of a task, as of the job's last round.
     pub fn metrics_of(&self, job: &JobName, session: SessionId) -> MetricValues {
         self.jobs.get(job).map(|leader| leader.loads.sizes.of_task(session)).unwrap_or_default()

@@ -80,9 +80,12 @@ impl Reading {
 
     /// Returns the share of the responses that failed.
     pub(super) fn failures(&self) -> Option<Ratio> {
-        let answers = self.sample.answers();
-        let failed = answers.iter().filter(|answer| answer.kind.is_failure()).count();
-        (failed * 1_000_000).checked_div(answers.len()).map(|it| Ratio::from_millionths(it as u32))
+        let share = (self.failure_count() * 1_000_000).checked_div(self.sample.answers().len());
+        share.map(|it| Ratio::from_millionths(it as u32))
+    }
+
+    pub(super) fn failure_count(&self) -> usize {
+        self.sample.answers().iter().filter(|answer| answer.kind.is_failure()).count()
     }
 
     /// Returns the mean share of failures among the task's keys.
