@@ -51,7 +51,11 @@ pub(super) fn greeting(
             "kill PROCESS    # one at a time; it drains and starts again".to_owned(),
         ),
     };
-    let store_line = store.map(|name| format!("  store          {name}\n")).unwrap_or_default();
+    // A user who has forgotten `--hook` would otherwise learn it from the first crash.
+    let store_line = match store {
+        Some(name) => format!("  store          {name}\n"),
+        None => "  state          not saved by Mandoline: see docs/keep-state.md\n".to_owned(),
+    };
     let seconds = took.as_secs_f64();
     format!(
         "mandoline dev is ready after {seconds:.1} s: job {job} on {servers} of your servers\n\
