@@ -133,7 +133,7 @@ pub(crate) fn check_can_expire(name: &str, state: &StatePolicy) -> Result<(), Us
     }
     Err(UserError::new(format!("{name} needs a hook with the handlers GET and PUT"))
         .because("the gate can delete only state that it saves or carries")
-        .try_this("remove the setting, or add the handlers that docs/gate.md describes"))
+        .try_this("remove the setting, or add the handlers that docs/hook.md describes"))
 }
 
 /// Checks that a gate can find this key, and name it to a hook.

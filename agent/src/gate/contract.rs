@@ -131,7 +131,7 @@ async fn check_new_key(handlers: &Handlers, key: &NamedKey) -> Result<(), Unfit>
     match handlers.export(key).await {
         Ok(_) => Ok(()),
         Err(ExportError::Forgotten(_)) => {
-            let how = "does not return the header mandoline-mark of the key's PUT: keep it with the key's state, and percent-decode the key in the query, as docs/gate.md shows";
+            let how = "does not return the header mandoline-mark of the key's PUT: keep it with the key's state, and percent-decode the key in the query, as docs/hook.md shows";
             Err(handlers.failure("GET", how).into())
         }
         Err(error) => Err(error.to_string().into()),

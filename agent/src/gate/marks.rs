@@ -29,7 +29,7 @@ pub(super) struct Mark(u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Unproven {
     #[error(
-        "the head of the server's response lacks the header mandoline-mark, so the change may not be kept: let the server send the mark that it keeps with the key's state, as docs/gate.md shows"
+        "the head of the server's response lacks the header mandoline-mark, so the change may not be kept: let the server send the mark that it keeps with the key's state, as docs/hook.md shows"
     )]
     Missing,
     #[error(

@@ -1,5 +1,5 @@
 //! The case `sizes`: a whole cluster at work, and the usage of each process.
-//! `docs/installation.md#sizes` rests on it.
+//! `docs/limits.md#formulas` rests on it.
 
 use std::fmt;
 use std::net::SocketAddr;

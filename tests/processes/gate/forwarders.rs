@@ -1,5 +1,5 @@
-//! One table of HTTP cases for all that forward requests. `docs/gate.md#forwarding` explains the
-//! differences.
+//! One table of HTTP cases for all that forward requests. `docs/internals/gate.md#forwarding`
+//! explains the differences.
 
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};

@@ -1,8 +1,8 @@
 //! The rules for forwarding a request, shared by the proxy, the gate and the backhaul.
 //!
 //! Each has a transport of its own. `head` is for all three. The other modules give hyper's client
-//! what the proxy's own client has built in. `docs/gate.md#forwarding` lists the differences that
-//! remain, and `tests/processes/gate` checks them.
+//! what the proxy's own client has built in. `docs/internals/gate.md#forwarding` lists the
+//! differences that remain, and `tests/processes/gate` checks them.
 
 mod head;
 mod expect;
