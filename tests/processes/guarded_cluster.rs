@@ -27,6 +27,8 @@ pub(crate) struct GuardedCluster {
     /// The options of all its processes.
     pub(crate) options: Vec<String>,
     pub(crate) folder: TempDir,
+    /// The assigner's address for clients.
+    pub(crate) address: SocketAddr,
     _node: Process,
 }
 
@@ -41,12 +43,21 @@ impl GuardedCluster {
 
     /// Starts the assigner with this program.
     pub(crate) fn of(program: &Path, spec: &str) -> Self {
+        Self::new(program, spec, ACCESS)
+    }
+
+    /// Starts the assigner with another access file.
+    pub(crate) fn with_access(access: &str) -> Self {
+        Self::new(program(), "name: rooms", access)
+    }
+
+    fn new(program: &Path, spec: &str, access: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| path_in(folder.path(), name);
         let authorities =
             ["authority.pem", "callers.pem"].map(|it| std::fs::read(tls_file(it)).unwrap());
         std::fs::write(path("ca.pem"), authorities.concat()).unwrap();
-        std::fs::write(path("access.yaml"), ACCESS).unwrap();
+        std::fs::write(path("access.yaml"), access).unwrap();
         let ports = free_ports(2);
         let mut options = vec![
             format!("--tls-ca={}", path("ca.pem")),
@@ -66,7 +77,7 @@ impl GuardedCluster {
         options.push(format!("--assigners={}", local(ports[0])));
         let apply = words(&["job", "apply", "-"], &options);
         until("the job", || run_with(&apply, spec).status.success().then_some(()));
-        Self { options, folder, _node: node }
+        Self { options, folder, address: local(ports[0]), _node: node }
     }
 
     /// Returns the options as variables, such as `MANDOLINE_TLS_CA` for `--tls-ca`.

@@ -470,9 +470,8 @@ fn teams_are_apart() {
         ("/api/v1/jobs/sessions/watch", "403", &[0, 2, 4, 7][..]),
         ("/api/v1/jobs/sessions/owner?key=k", "403", &[0, 2, 4, 7]),
         ("/api/jobs/sessions/tasks/sess-0/may-restart", "403", &[0, 2]),
-        // The page asks its user for another token then.
-        ("/ui/api/events?job=sessions", "401", &[0, 2]),
-        ("/ui/api/explain?job=sessions&key=k", "401", &[0, 2]),
+        ("/ui/api/events?job=sessions", "403", &[0, 2]),
+        ("/ui/api/explain?job=sessions&key=k", "403", &[0, 2]),
     ] {
         for port in at {
             let request = http::Request::get(format!("http://{}{path}", ports[*port]))

@@ -17,11 +17,14 @@ use axum::routing::get;
 use axum::{Extension, Router};
 use futures_util::stream;
 use mandoline_access::caller::Caller;
+use mandoline_access::caller_list::CallerProofError;
 use mandoline_control_port::admission::error_response;
-use mandoline_control_port::guard::AccessGuard;
+use mandoline_control_port::guard::{AccessGuard, IdentityError};
 use mandoline_control_port::sse_watch::event_stream;
+use mandoline_core::balance::hot_keys::shown_hash;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_server::Admin;
+use serde_json::json;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Interval, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
@@ -46,13 +49,16 @@ const CANVAS: &str = include_str!("web_page/canvas.js");
 const LOAD_CHARTS: &str = include_str!("web_page/load_charts.js");
 
 /// The files of the page, as they are in the repository.
-const FILES: [(&str, &str, &str); 14] = [
+const FILES: [(&str, &str, &str); 17] = [
     ("", "text/html; charset=utf-8", include_str!("web_page/index.html")),
     ("style.css", "text/css; charset=utf-8", STYLE),
     ("elements.js", SCRIPT, ELEMENTS),
     ("canvas.js", SCRIPT, CANVAS),
     ("load_charts.js", SCRIPT, LOAD_CHARTS),
     ("history_charts.js", SCRIPT, include_str!("web_page/history_charts.js")),
+    ("probe.js", SCRIPT, include_str!("web_page/probe.js")),
+    ("failover.js", SCRIPT, include_str!("web_page/failover.js")),
+    ("sign_in.js", SCRIPT, include_str!("web_page/sign_in.js")),
     ("connection.js", SCRIPT, include_str!("web_page/connection.js")),
     ("overview.js", SCRIPT, include_str!("web_page/overview.js")),
     ("moves.js", SCRIPT, include_str!("web_page/moves.js")),
@@ -115,14 +121,45 @@ impl WebPage {
     /// Allows the page to load its own files only, and to look for the other nodes.
     fn policy(&self) -> String {
         let scheme = if self.has_tls { "https" } else { "http" };
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || ".:-".contains(c);
-        let members = self.consensus.status().members.into_iter().map(|it| it.member.client);
-        let members = members.filter(|address| address.chars().all(is_plain));
-        let members: String = members.map(|address| format!(" {scheme}://{address}")).collect();
+        let others = self.other_nodes();
+        let others: String = others.iter().map(|other| format!(" {scheme}://{other}")).collect();
         format!(
-            "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self'{members}; \
+            "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self'{others}; \
              base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
         )
+    }
+
+    /// Returns the addresses of the other nodes, as far as a policy can name them. It has no syntax
+    /// for an IPv6 address.
+    fn other_nodes(&self) -> Vec<String> {
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || ".:-".contains(c);
+        let status = self.consensus.status();
+        let others = status.members.into_iter().filter(|it| Some(it.node) != status.node);
+        others.map(|it| it.member.client).filter(|address| address.chars().all(is_plain)).collect()
+    }
+
+    /// Admits a request, or refuses it with advice for the user of a browser.
+    fn admit(&self, request: &Parts) -> Result<Caller, Status> {
+        let error = match self.guard.identify(&request.headers, &request.extensions) {
+            Ok(caller) => return Ok(caller),
+            Err(error) => error,
+        };
+        Err(Status::unauthenticated(match error {
+            IdentityError::NoToken => "This cluster requires a token.".to_owned(),
+            IdentityError::UnknownToken => {
+                "This cluster does not know that token. Check that you have copied all of it, and nothing else.".to_owned()
+            }
+            IdentityError::Proof(CallerProofError::TokenEnded(caller, day)) => {
+                format!("The token of {caller} ended on {day}. Enter the next one.")
+            }
+            IdentityError::Proof(CallerProofError::Certificate(why)) => {
+                format!("Your browser's certificate is refused: {why}. Enter a valid token instead.")
+            }
+            IdentityError::Proof(CallerProofError::UnknownNames(names)) => format!(
+                "Your browser's certificate is for {names}, which the cluster's access file does not list. Have the name added there, or enter a valid token."
+            ),
+            IdentityError::Forwarded(status) => return Err(status),
+        }))
     }
 }
 
@@ -136,7 +173,8 @@ fn refusal(status: &Status) -> Response {
     let code = match status.code() {
         Code::NotFound => StatusCode::NOT_FOUND,
         Code::InvalidArgument => StatusCode::BAD_REQUEST,
-        Code::Unauthenticated | Code::PermissionDenied => StatusCode::UNAUTHORIZED,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };
     error_response(code, status.message())
@@ -148,11 +186,12 @@ async fn explain(
     head: Parts,
 ) -> Response {
     let explanation = async {
-        let caller = service.page.guard.admit(&head.headers, &head.extensions)?;
+        let caller = service.page.admit(&head)?;
+        let key = parameter(query.as_deref(), "key").unwrap_or_default();
         let request = pb::ExplainKeyRequest {
             job: parameter(query.as_deref(), "job").unwrap_or_default(),
-            key: parameter(query.as_deref(), "key").unwrap_or_default().into(),
-            slice_key: None,
+            slice_key: shown_hash(&key).map(|hash| hash.0),
+            key: key.into(),
         };
         let reply = service.page.admin.explain_key(caller.request(request)).await?.into_inner();
         Ok::<_, Status>(crate::api::admin::explanation_json(&reply))
@@ -181,7 +220,7 @@ async fn events(
     RawQuery(query): RawQuery,
     request: Parts,
 ) -> Response {
-    let caller = match service.page.guard.admit(&request.headers, &request.extensions) {
+    let caller = match service.page.admit(&request) {
         Ok(caller) => caller,
         Err(status) => return refusal(&status),
     };
@@ -231,7 +270,10 @@ impl UpdateStream {
         }
         self.last = reply.json;
         let me = self.page.consensus.status().node.map_or(0, |node| node.0);
+        let source =
+            json!({ "node": me, "others": self.page.other_nodes(), "caller": self.caller.name() });
         let json = String::from_utf8_lossy(&self.last);
-        Ok(format!("data: {{\"node\":{me},\"data\":{json}}}\n\n").into())
+        // An open page of 0.1.1 reads `node`.
+        Ok(format!("data: {{\"node\":{me},\"source\":{source},\"data\":{json}}}\n\n").into())
     }
 }

@@ -39,6 +39,34 @@ struct OperatorAccess {
     is_protected: fn(&str) -> bool,
 }
 
+/// Why a port does not know who has sent a request. Its `Status` advises the user of a program.
+#[derive(Debug)]
+pub enum IdentityError {
+    /// The request shows no token.
+    NoToken,
+    /// The request shows a token that this port does not know.
+    UnknownToken,
+    /// The token or the certificate proves no name.
+    Proof(CallerProofError),
+    /// The request is forwarded for another caller, and that is refused.
+    Forwarded(Status),
+}
+
+impl From<IdentityError> for Status {
+    fn from(error: IdentityError) -> Self {
+        match error {
+            IdentityError::NoToken => Self::unauthenticated(
+                "this cluster requires a token: give --token-file or MANDOLINE_TOKEN",
+            ),
+            IdentityError::UnknownToken => Self::unauthenticated(
+                "the token is not this cluster's: check --token-file or MANDOLINE_TOKEN",
+            ),
+            IdentityError::Proof(problem) => Self::unauthenticated(problem.to_string()),
+            IdentityError::Forwarded(status) => status,
+        }
+    }
+}
+
 impl AccessGuard {
     /// Requires what `access` says.
     pub fn new(access: &AccessConfig) -> Self {
@@ -133,16 +161,22 @@ impl AccessGuard {
         })
     }
 
-    /// Finds out who has sent a request.
-    fn identify(&self, headers: &HeaderMap, extensions: &Extensions) -> Result<Caller, Status> {
+    /// Finds out who has sent a request. On the port for clients, that admits the request.
+    pub fn identify(
+        &self,
+        headers: &HeaderMap,
+        extensions: &Extensions,
+    ) -> Result<Caller, IdentityError> {
         let mut problem = None;
         if let Some(file) = &self.file {
             let callers = &file.active().callers;
             match find(callers, headers, extensions) {
-                Ok(Some(caller)) => return self.named(caller, callers, headers),
+                Ok(Some(caller)) => {
+                    return self.named(caller, callers, headers).map_err(IdentityError::Forwarded);
+                }
                 Ok(None) => {}
                 Err(ended @ CallerProofError::TokenEnded(..)) => {
-                    return Err(self.refuse_proof(&ended));
+                    return Err(self.refuse_proof(ended));
                 }
                 // The shared token still counts beside a certificate without a name.
                 Err(why) => problem = Some(why),
@@ -164,24 +198,20 @@ impl AccessGuard {
             });
         }
 
-        let (why, advice) = match problem {
-            Some(problem) => return Err(self.refuse_proof(&problem)),
-            None if headers.contains_key(AUTHORIZATION) => (
-                "shows an unknown token",
-                "the token is not this cluster's: check --token-file or MANDOLINE_TOKEN".to_owned(),
-            ),
-            None => (
-                "shows no token",
-                "this cluster requires a token: give --token-file or MANDOLINE_TOKEN".to_owned(),
-            ),
+        let (why, error) = match problem {
+            Some(problem) => return Err(self.refuse_proof(problem)),
+            None if headers.contains_key(AUTHORIZATION) => {
+                ("shows an unknown token", IdentityError::UnknownToken)
+            }
+            None => ("shows no token", IdentityError::NoToken),
         };
         self.counts.refuse("", why);
-        Err(Status::unauthenticated(advice))
+        Err(error)
     }
 
     /// Counts a token or a certificate that proves no name, by its cause.
-    fn refuse_proof(&self, problem: &CallerProofError) -> Status {
-        let (caller, why) = match problem {
+    fn refuse_proof(&self, problem: CallerProofError) -> IdentityError {
+        let (caller, why) = match &problem {
             CallerProofError::TokenEnded(caller, _) => (&**caller, "shows a token that has ended"),
             CallerProofError::Certificate(why) => ("", &**why),
             // The names are the client's own text, so they stay out of the counts.
@@ -190,7 +220,7 @@ impl AccessGuard {
             }
         };
         self.counts.refuse(caller, why);
-        Status::unauthenticated(problem.to_string())
+        IdentityError::Proof(problem)
     }
 
     /// Saves the credentials of a request for later checks. Returns `None` without an access file,
