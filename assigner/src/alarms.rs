@@ -138,6 +138,8 @@ pub enum AlarmSubject {
     Job(JobName),
     /// A document, by its name.
     Document(String),
+    /// A caller of the access file, by its name.
+    Caller(String),
 }
 
 /// A condition at this moment.

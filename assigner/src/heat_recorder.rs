@@ -3,26 +3,23 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
 
 use mandoline_core::balance::heat_map::{HeatColumn, HeatMaps};
+use mandoline_core::balance::imbalance::{SessionLoad, loads_over_mean};
 use mandoline_core::leader::machine::NextRound;
 use mandoline_core::log::state::Job;
 use mandoline_core::model::load::Load;
 use mandoline_core::model::name::JobName;
 use mandoline_core::model::slice::Slice;
 use mandoline_core::model::spec::Ratio;
-use mandoline_core::model::task::SessionId;
+use mandoline_core::model::task::{SessionId, TaskPhase};
 use mandoline_plumbing::lock::lock;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::leader_loop::{LeaderHandle, TaskMeasurement};
 use crate::raft::Consensus;
-use crate::task_load_history::{LoadSample, TaskLoadHistory};
+use crate::task_load_history::{LoadSample, SAMPLE_EVERY, TaskLoadHistory, samples_for};
 use crate::wall_clock::wall_time;
-
-/// Each minute has a column. Frequent checks find the start of each minute within seconds.
-const CHECK_EVERY: Duration = Duration::from_secs(5);
 
 /// The recorded load of all jobs. Clones share it.
 #[derive(Clone, Debug, Default)]
@@ -37,7 +34,7 @@ struct Recording {
 impl HeatRecorder {
     /// Records until the end of the node.
     pub async fn run(self, consensus: Consensus, leader: LeaderHandle) {
-        let mut tick = interval(CHECK_EVERY);
+        let mut tick = interval(SAMPLE_EVERY);
         let mut last_minute = 0;
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -52,19 +49,22 @@ impl HeatRecorder {
             if minute + 1 < last_minute {
                 // The clock was ahead and was corrected.
                 *self.lock() = Recording::default();
-            } else if minute <= last_minute {
-                continue;
             }
             last_minute = minute;
             let state = consensus.state();
-            for (name, job) in &state.jobs {
-                let next = leader.next_round(name.clone()).await;
-                let slices = slice_loads(job, next.as_deref());
-                let measurements = leader.measurements(name.clone()).await;
-                let sample = LoadSample::new(job, &measurements, wall_time().as_millis());
+            let all = leader.all_measurements().await;
+            let samples_max = samples_for(all.values().map(BTreeMap::len).sum());
+            for (name, measurements) in &all {
+                let Ok(job) = state.job(name) else { continue };
+                // Most jobs of a large cluster are idle, and need no look at their slices.
+                let slices = match measurements.values().all(|task| task.load == Load::ZERO) {
+                    true => Vec::new(),
+                    false => slice_loads(job, leader.next_round(name.clone()).await.as_deref()),
+                };
+                let sample = LoadSample::new(job, measurements, wall_time().as_millis());
                 let mut recording = self.lock();
-                recording.maps.record(name, minute, &slices, busiest(job, &measurements));
-                recording.tasks.record(name, sample);
+                recording.maps.record(name, minute, &slices, busiest(job, measurements));
+                recording.tasks.record(name, sample, samples_max);
             }
             let mut recording = self.lock();
             recording.maps.retain(|job| state.jobs.contains_key(job));
@@ -90,19 +90,22 @@ impl HeatRecorder {
 /// Returns the load of the busiest task over the mean, both relative to capacity. Returns `None` if
 /// there are too few requests.
 pub fn busiest(job: &Job, measurements: &BTreeMap<SessionId, TaskMeasurement>) -> Option<Ratio> {
-    let mut load = 0.0;
-    let mut capacity = 0.0;
-    let mut max_relative_load = 0.0_f64;
-    for (session, task) in &job.assignment.tasks {
-        let own = measurements.get(session).map_or(0.0, |it| it.load.units());
-        let size = f64::from(task.info.capacity.thousandths());
-        load += own;
-        capacity += size;
-        max_relative_load = max_relative_load.max(own / size);
-    }
-    let is_significant = load > 0.0 && measurements.values().any(|task| !task.too_few_requests);
-    is_significant
-        .then(|| Ratio::from_millionths((max_relative_load * capacity / load * 1e6) as u32))
+    let is_significant = measurements.values().any(|task| !task.too_few_requests);
+    let highest = loads_over_mean_of(job, measurements).into_values().max_by(f64::total_cmp);
+    highest.filter(|_| is_significant).map(|ratio| Ratio::from_millionths((ratio * 1e6) as u32))
+}
+
+/// Returns the measured load of each task over the mean, by the task's name.
+pub fn loads_over_mean_of<'a>(
+    job: &'a Job,
+    measurements: &BTreeMap<SessionId, TaskMeasurement>,
+) -> BTreeMap<&'a str, f64> {
+    loads_over_mean(job.assignment.tasks.values().map(|task| SessionLoad {
+        task: task.info.name.as_str(),
+        load: measurements.get(&task.session).map(|it| it.load).unwrap_or_default(),
+        capacity: task.info.capacity.thousandths(),
+        is_draining: task.phase == TaskPhase::Draining,
+    }))
 }
 
 /// Returns the load of each slice, as the leader forecasts it. Without a forecast, returns the

@@ -13,6 +13,7 @@ use std::time::Duration;
 use mandoline_core::log::command::{Command, EndReason, LogEntry};
 use mandoline_core::log::state::ClusterState;
 use mandoline_core::model::name::{JobName, TaskName};
+use mandoline_core::model::reload::siblings;
 use mandoline_core::model::task::{SessionId, TASKS_MAX, TaskPhase};
 use mandoline_core::model::wall_time::WallTime;
 use mandoline_core::model::work_report::{LastReport, Losses, StateAtRisk};
@@ -94,6 +95,10 @@ impl SessionEnd {
             _ if process == Some(task.info.incarnation) => Some(IncidentKind::LeaseEnded),
             _ => Some(IncidentKind::TaskLost),
         };
+        // If one server of a reload leaves in order, its task stays.
+        if incident.is_none() && siblings(assignment, session).next().is_some() {
+            return None;
+        }
         let at = entry.origin.as_ref()?.at;
         let has_lost_state =
             incident == Some(IncidentKind::TaskLost) && task.info.abilities.state.is_only_copy();

@@ -8,7 +8,7 @@ mod job_stats;
 mod handle;
 mod term;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mandoline_core::leader::health::{Health, HealthReport};
@@ -34,6 +34,7 @@ pub use crate::leader_loop::job_stats::{ActiveBrake, RoundStats};
 use crate::leader_loop::term::LeadershipTerm;
 use crate::raft::{Consensus, RaftRole};
 use crate::sessions::{Grant, Sessions};
+use crate::wall_clock::wall_time;
 use crate::work_board::WorkBoard;
 
 /// The most requests that the loop handles in one turn.
@@ -89,7 +90,10 @@ impl LeaderLoop {
         }
         self.leading = term.map(|term| {
             tracing::info!(term, "This node is the leader");
-            LeadershipTerm::new(term, Leader::new(self.clock.now(), &self.consensus.state()))
+            let state = self.consensus.state();
+            let mut leader = Leader::new(self.clock.now(), &state);
+            leader.pauses.subtract_ages(&state.pause_ages(wall_time()));
+            LeadershipTerm::new(term, leader)
         });
     }
 
@@ -115,6 +119,7 @@ impl LeaderLoop {
             return BTreeMap::new();
         };
         let sockets = leader.sockets(self.clock.now(), job);
+        let unhealthy: BTreeSet<_> = leader.unhealthy_in(job).collect();
         let measure = |session| {
             let load = leader.load_of(job, session);
             let connected = leader.is_connected(job, session);
@@ -128,6 +133,8 @@ impl LeaderLoop {
             let measurement = TaskMeasurement {
                 load,
                 connected,
+                is_away: leader.is_away(job, session),
+                is_unhealthy: unhealthy.contains(&session),
                 suspect,
                 avoided_by,
                 too_few_requests,

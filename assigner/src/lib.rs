@@ -13,6 +13,7 @@ pub mod raft;
 mod peer_transport;
 pub mod sessions;
 pub mod leader_loop;
+pub mod job_state;
 pub mod alarms;
 pub mod task_load_history;
 pub mod heat_recorder;

@@ -13,6 +13,7 @@ use tonic::Code;
 
 use crate::alarms::{Alarm, AlarmKind};
 use crate::incidents::IncidentCounts;
+use crate::job_state::Availability;
 use crate::leader_loop::RoundStats;
 use crate::work_board::LossCounts;
 
@@ -65,6 +66,8 @@ pub struct NodeReading {
 pub struct JobReading<'a> {
     /// The job.
     pub job: &'a Job,
+    /// Whether its requests are served. `None` if another node leads, and so knows that.
+    pub availability: Option<Availability>,
     /// Its last round. Zero if this node is not the leader.
     pub round: RoundStats,
     /// The brake, if it holds.
@@ -122,6 +125,7 @@ impl AssignerMetrics {
         let page = self.events.fork();
         record(&page, &NODE, &[(LabelSet::default(), node)]);
         let mut all = Vec::new();
+        let mut states = Vec::new();
         let mut brakes = Vec::new();
         let mut callers = Vec::new();
         let mut rounds = Vec::new();
@@ -131,6 +135,11 @@ impl AssignerMetrics {
         for reading in jobs {
             let labels = labels!("job" => reading.job.spec.name.to_string());
             all.push((labels.clone(), reading.job));
+            for state in Availability::ALL.into_iter().filter(|_| reading.availability.is_some()) {
+                let job = reading.job.spec.name.to_string();
+                let is_current = reading.availability == Some(state);
+                states.push((labels!("job" => job, "state" => state.as_str()), is_current));
+            }
             brakes.push((labels.clone(), reading.brake));
             rounds.push((labels.clone(), reading.round));
             incidents.push((labels.clone(), reading.incidents));
@@ -141,6 +150,7 @@ impl AssignerMetrics {
             callers.push((labels, reading.callers));
         }
         record(&page, &JOBS, &all);
+        record(&page, &STATES, &states);
         record(&page, &ROUNDS, &rounds);
         record(&page, &BRAKES, &brakes);
         record(&page, &CHURN, &all);
@@ -237,7 +247,7 @@ const JOBS: [MetricRow<Job>; 7] = [
         |job| job.assignment.generation.number as i64,
     ),
     MetricRow::gauge("mandoline_assigner_job_tasks", "Tasks of the job.", |job| {
-        job.assignment.tasks.len() as i64
+        job.assignment.task_count() as i64
     }),
     MetricRow::gauge(
         "mandoline_assigner_job_tasks_losing_by_drain",
@@ -263,6 +273,13 @@ const JOBS: [MetricRow<Job>; 7] = [
         |job| job.pins.len() as i64,
     ),
 ];
+
+/// Each state of each job.
+const STATES: [MetricRow<bool>; 1] = [MetricRow::gauge(
+    "mandoline_assigner_job_state",
+    "1 for the state that the job has now, on the leader and on nodes that hear none.",
+    |is_current| *is_current as i64,
+)];
 
 /// The last round of each job. 0 if this node is not the leader.
 const ROUNDS: [MetricRow<RoundStats>; 2] = [
@@ -459,6 +476,7 @@ mod tests {
         round.largest_report_slices = 32;
         let reading = JobReading {
             job: &job,
+            availability: Some(Availability::Degraded),
             incidents: IncidentCounts { tasks_lost: 2, leases_ended: 5 },
             losses: LossCounts { keys: 14, answers: 16 },
             stores: vec![StoreReport {

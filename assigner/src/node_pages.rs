@@ -3,19 +3,25 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mandoline_control_port::guard::AccessGuard;
 use mandoline_control_port::process_metrics::with_process_metrics;
 use mandoline_core::log::command::ClusterId;
 use mandoline_distributor::certificates::ServerTls;
 use mandoline_distributor::hub::Hub;
+use tokio::time::timeout;
 
 use crate::alarms::AlarmBoard;
+use crate::job_state::StateSources;
 use crate::leader_loop::LeaderHandle;
 use crate::metrics::{AssignerMetrics, BrakeReading, JobReading, NodeReading};
 use crate::raft::{Consensus, RaftRole};
 use crate::sessions::Sessions;
 use crate::status_pages::{ReadinessCheck, StatusPages};
+
+/// Metrics matter most when the leader's loop is overloaded. Then the states of jobs are unknown.
+const LEADER_LOOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The data behind the pages of a node.
 pub(crate) struct NodePages {
@@ -70,7 +76,10 @@ impl StatusPages for NodePages {
         self.consensus.state().cluster
     }
 
-    fn metrics(&self) -> String {
+    async fn metrics(&self) -> String {
+        let measurements = timeout(LEADER_LOOP_TIMEOUT, self.node.all_measurements()).await;
+        let mut measurements = measurements.unwrap_or_default();
+        let sources = StateSources::read(&self.consensus, &self.node);
         let status = self.consensus.status();
         let state = self.consensus.state();
         let node = NodeReading {
@@ -91,17 +100,18 @@ impl StatusPages for NodePages {
             refused_calls: self.guard.counts().refused(),
             certificate_days: self.tls.as_ref().map(|tls| tls.days_left().unwrap_or_default()),
         };
-        let mut callers = self.node.caller_totals();
-        let brakes = self.node.brakes();
         let rounds = self.node.rounds();
         let jobs = state.jobs.iter().map(|(name, job)| JobReading {
             job,
+            availability: (!sources.follows_leader()).then(|| {
+                sources.state_of(job, &measurements.remove(name).unwrap_or_default()).availability
+            }),
             round: rounds.get(name).copied().unwrap_or_default(),
-            brake: brakes.get(name).map(|brake| BrakeReading {
+            brake: sources.brakes.get(name).map(|brake| BrakeReading {
                 missing: brake.hold.missing.len(),
                 held_for: brake.held_for(),
             }),
-            callers: callers.remove(name).unwrap_or_default(),
+            callers: sources.callers.get(name).cloned().unwrap_or_default(),
             incidents: self.consensus.incidents().counts(name),
             losses: self.node.work.counts(name),
             stores: self.node.work.stores(name).into_values().collect(),

@@ -19,7 +19,7 @@ pub(crate) trait StatusPages: Send + Sync + 'static {
     /// Returns the id of the cluster, once the node has one.
     fn cluster(&self) -> Option<ClusterId>;
     /// Returns all metrics in the OpenMetrics text format.
-    fn metrics(&self) -> String;
+    fn metrics(&self) -> impl Future<Output = String> + Send;
 }
 
 /// One condition for a node that is ready.
@@ -59,7 +59,7 @@ async fn ready<P: StatusPages>(State(pages): State<Arc<P>>, RawQuery(query): Raw
 }
 
 async fn metrics<P: StatusPages>(State(pages): State<Arc<P>>) -> Response {
-    ([(CONTENT_TYPE, open_metrics::CONTENT_TYPE)], pages.metrics()).into_response()
+    ([(CONTENT_TYPE, open_metrics::CONTENT_TYPE)], pages.metrics().await).into_response()
 }
 
 #[cfg(test)]
@@ -79,8 +79,8 @@ mod tests {
             None
         }
 
-        fn metrics(&self) -> String {
-            "# EOF\n".to_owned()
+        fn metrics(&self) -> impl Future<Output = String> + Send {
+            std::future::ready("# EOF\n".to_owned())
         }
     }
 

@@ -1,6 +1,7 @@
 //! The load of each task in the last half hour, so that the web page opens with a chart.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use mandoline_core::log::state::Job;
 use mandoline_core::model::load::Load;
@@ -72,12 +73,10 @@ impl SampledLoads {
 pub(crate) struct TaskLoadHistory(BTreeMap<JobName, VecDeque<LoadSample>>);
 
 impl TaskLoadHistory {
-    pub(crate) fn record(&mut self, job: &JobName, sample: LoadSample) {
+    pub(crate) fn record(&mut self, job: &JobName, sample: LoadSample, samples_max: usize) {
         let samples = self.0.entry(job.clone()).or_default();
-        if samples.len() == SAMPLES_MAX {
-            samples.pop_front();
-        }
         samples.push_back(sample);
+        samples.drain(..samples.len().saturating_sub(samples_max));
     }
 
     /// Forgets deleted jobs.
@@ -92,10 +91,19 @@ impl TaskLoadHistory {
     }
 }
 
+/// Returns the samples that each job keeps in a cluster with this many tasks.
+pub(crate) fn samples_for(tasks: usize) -> usize {
+    (LOADS_MAX / tasks.max(1)).clamp(1, SAMPLES_MAX)
+}
+
+/// Loads change once in a round, which by default takes this long.
+pub(crate) const SAMPLE_EVERY: Duration = Duration::from_secs(10);
 /// More lines would only fill the chart.
 const LINES_MAX: usize = 100;
-/// One for each minute. For the 20,000 tasks of a full cluster, that is about 15 MB.
-const SAMPLES_MAX: usize = 30;
+/// The samples of half an hour.
+const SAMPLES_MAX: usize = 180;
+/// The loads in all samples, about 15 MB. A cluster with more than 3,300 tasks keeps less time.
+const LOADS_MAX: usize = 600_000;
 
 #[cfg(test)]
 mod tests {
@@ -125,9 +133,10 @@ mod tests {
         let job: JobName = "kv".parse().unwrap();
         let mut history = TaskLoadHistory::default();
         for minute in 1..=40 {
-            history.record(&job, LoadSample { at_ms: minute * 60_000, loads: sample(&[]) });
+            history.record(&job, LoadSample { at_ms: minute * 60_000, loads: sample(&[]) }, 30);
         }
         assert_eq!(history.after(&job, 0)[0].at_ms, 11 * 60_000);
         assert_eq!(history.after(&job, 38).len(), 2);
+        assert_eq!([0, 3_000, 20_000].map(samples_for), [180, 180, 30]);
     }
 }

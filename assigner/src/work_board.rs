@@ -3,7 +3,7 @@
 //! Tasks repeat their reports with each heartbeat, so a new leader knows them at once. A task that
 //! is gone cannot, so the leader writes its last report to the log.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use mandoline_core::model::store_report::{HeavyKeys, StoreReport};
 use mandoline_core::model::task::{SessionId, TASKS_MAX, Task, TaskPhase};
 use mandoline_core::model::wall_time::WallTime;
 use mandoline_core::model::work_report::{
-    AlarmReport, LastReport, PendingWork, ServerFaults, StateAtRisk, WorkReport,
+    AlarmReport, LastReport, PendingWork, ReloadStage, ReloadStatus, ServerFaults, StateAtRisk,
+    WorkReport,
 };
 use mandoline_core::owner::key_capacity::KeyUsage;
 use mandoline_plumbing::lock::lock;
@@ -168,6 +169,33 @@ impl WorkBoard {
     pub(crate) fn stores(&self, job: &JobName) -> BTreeMap<SessionId, StoreReport> {
         let all = self.current(job, |report| report.store.clone()).into_iter();
         all.filter_map(|(session, store)| Some((session, store?))).collect()
+    }
+
+    /// Returns the tasks whose database does not answer.
+    pub(crate) fn without_database(&self, job: &JobName) -> BTreeSet<SessionId> {
+        let fails =
+            |it: &WorkReport| it.store_status.as_ref().is_some_and(|it| it.reach.is_failing());
+        let all = self.current(job, fails).into_iter();
+        all.filter_map(|(session, fails)| fails.then_some(session)).collect()
+    }
+
+    /// Returns the newest news of each task's reload, also from servers that have ended since.
+    pub(crate) fn reloads(&self, job: &JobName) -> BTreeMap<TaskName, ReloadStatus> {
+        let jobs = self.lock();
+        let mut newest: BTreeMap<TaskName, ReloadStatus> = BTreeMap::new();
+        for process in jobs.get(job).into_iter().flat_map(|job| job.processes.values()) {
+            let Some(status) = &process.report.reload else { continue };
+            // The reload of a gate that has died does not go on.
+            let has_ended = matches!(status.stage, ReloadStage::Done | ReloadStage::Failed);
+            if !has_ended && process.received.elapsed() >= CURRENT_FOR {
+                continue;
+            }
+            let age = status.age.saturating_add(process.received.elapsed());
+            if newest.get(&process.task).is_none_or(|known| age < known.age) {
+                newest.insert(process.task.clone(), ReloadStatus { age, ..status.clone() });
+            }
+        }
+        newest
     }
 
     /// Returns the keys that cost the store of each task most.

@@ -8,11 +8,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures_util::future::join_all;
 use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
 use mandoline_cli_support::status_output::{
-    hint_json, hints, incidents, incidents_json, job_name, stale_warning,
+    deploy_json, deploys, hint_json, hints, incidents, incidents_json, job_name, job_state,
+    job_states, stale_warning, state_json,
 };
 use mandoline_cli_support::text_table::TextTable;
 use mandoline_config_values::units::age;
 use mandoline_core::model::task::Address;
+use mandoline_core::model::text::counted;
 use mandoline_core::model::user_error::UserError;
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
@@ -86,7 +88,7 @@ impl ClusterCheck {
     }
 
     fn jobs_without_task(&self) -> impl Iterator<Item = &str> {
-        self.status.jobs.iter().filter(|job| never_had_a_task(job)).map(job_name)
+        self.status.jobs.iter().filter(|job| job_state(job).name == "no_task_yet").map(job_name)
     }
 
     /// Returns the result as JSON.
@@ -108,6 +110,7 @@ impl ClusterCheck {
                 "job": (!alarm.job.is_empty()).then_some(&alarm.job),
                 "node": (alarm.node != 0).then_some(alarm.node),
                 "document": (!alarm.document.is_empty()).then_some(&alarm.document),
+                "caller": (!alarm.caller.is_empty()).then_some(&alarm.caller),
                 "what": alarm.what,
                 "advice": alarm.advice,
                 "lasts_seconds": alarm.lasts_ms / 1_000,
@@ -122,6 +125,8 @@ impl ClusterCheck {
                 "seconds_ago": call.before_ms / 1_000,
             })
         };
+        let mut states = Vec::new();
+        let mut deploys = Vec::new();
         let mut hints = Vec::new();
         let mut incidents = Vec::new();
         for job in &self.status.jobs {
@@ -129,6 +134,8 @@ impl ClusterCheck {
                 json["job"] = job_name(job).into();
                 json
             };
+            states.push(with_job(state_json(job)));
+            deploys.extend(job.deploys.iter().map(deploy_json).map(with_job));
             hints.extend(job.hints.iter().map(hint_json).map(with_job));
             incidents.extend(job.incidents.iter().map(incidents_json).map(with_job));
         }
@@ -137,6 +144,8 @@ impl ClusterCheck {
             "alarms": self.alarms.iter().map(alarm).collect::<Value>(),
             "jobs_without_task": self.jobs_without_task().collect::<Value>(),
             "stale": self.is_stale(),
+            "states": states,
+            "deploys": deploys,
             "incidents": incidents,
             "hints": hints,
             "calls": self.calls().map(call).collect::<Value>(),
@@ -170,9 +179,16 @@ impl ClusterCheck {
         if self.alarms.is_empty() {
             text += "no alarms\n";
         }
-        for job in self.jobs_without_task() {
-            text += &format!("job {job} has no task yet, so requests for its keys fail\n");
+        let jobs = &self.status.jobs;
+        if self.status.stale {
+            text += "\nthe state of each job is unknown\n";
+        } else if jobs.iter().all(|job| job.state.is_some()) {
+            // A leader of 0.1.1 sends no states.
+            let served = jobs.iter().filter(|job| job_state(job).name == "served").count();
+            let all = counted(jobs.len() as u64, "job");
+            text += &format!("\n{}{served} of {all} served\n", job_states(jobs));
         }
+        text += &deploys(jobs);
         text += &incidents(&self.status.jobs);
         text += &hints(&self.status.jobs);
 
@@ -238,11 +254,6 @@ async fn ask_node(client: &AssignerClient, node: &pb::NodeStatus) -> Result<Node
     })
 }
 
-fn never_had_a_task(job: &pb::JobStatus) -> bool {
-    let moves = job.churn.as_ref().map_or(0, |churn| churn.moves);
-    job.tasks.is_empty() && moves == 0 && !job.deleting
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -258,7 +269,9 @@ mod tests {
     fn text(nodes: Vec<NodeResult>) -> String {
         let alarms = all_alarms(&nodes);
         let spec = Some(pb::JobSpec { name: "hello".to_owned(), ..pb::JobSpec::default() });
-        let jobs = vec![pb::JobStatus { spec, ..pb::JobStatus::default() }];
+        let [name, why] = ["no_task_yet", "it is new"].map(str::to_owned);
+        let state = Some(pb::JobState { name, why, advice: String::new() });
+        let jobs = vec![pb::JobStatus { spec, state, ..pb::JobStatus::default() }];
         ClusterCheck { nodes, alarms, status: pb::StatusReply { jobs, ..<_>::default() } }.text()
     }
 
@@ -282,10 +295,7 @@ mod tests {
     #[test]
     fn a_job_that_never_had_a_task_is_named_and_is_no_alarm() {
         let text = text(vec![(node(1), reply(vec![]))]);
-        assert!(text.contains("no alarms\njob hello has no task yet"), "{text}");
-        let job = pb::JobStatus::default();
-        assert!(never_had_a_task(&job));
-        let churn = Some(pb::Churn { moves: 1, ..pb::Churn::default() });
-        assert!(!never_had_a_task(&pb::JobStatus { churn, ..job }), "its tasks are missing");
+        assert!(text.contains("no alarms\n\njob hello: no task yet: it is new\n"), "{text}");
+        assert!(text.ends_with("\n0 of 1 job served\n"), "{text}");
     }
 }

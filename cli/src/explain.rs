@@ -8,6 +8,7 @@ use mandoline_cli_support::assigner_client::AdminStub;
 use mandoline_cli_support::status_output::{generation, slice, units};
 use mandoline_config_values::text::one_line;
 use mandoline_config_values::units::{HumanDuration, age};
+use mandoline_core::balance::hot_keys::shown_hash;
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::name::JobName;
 use mandoline_core::model::user_error::UserError;
@@ -30,7 +31,7 @@ use crate::moves::{move_json, moves_table};
 pub(crate) struct ExplainArgs {
     /// The job's name
     job: JobName,
-    /// The key, as the application writes it
+    /// The key, as the application writes it, or `@` and its hash, as `hot` and alarms print it
     // clap lets a required argument be missing if one that excludes it is there.
     #[arg(required = true)]
     key: Option<String>,
@@ -44,6 +45,8 @@ pub(crate) struct ExplainArgs {
 /// Runs `explain`.
 pub(crate) async fn run(args: ExplainArgs) -> Result<ExitCode, UserError> {
     let ExplainArgs { job, key, slice_key, ask } = args;
+    let slice_key = slice_key.or_else(|| shown_hash(key.as_deref()?));
+    let key = key.filter(|_| slice_key.is_none());
     let request = pb::ExplainKeyRequest {
         job: job.to_string(),
         key: key.clone().unwrap_or_default().into_bytes().into(),

@@ -6,9 +6,9 @@ use std::str::FromStr;
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::slice::Slice;
 
-/// Returns the slice that has only this key.
+/// Returns the slice that has only this key. The key may be given by `@` and its hash.
 pub(crate) fn slice_of_key(key: &str) -> Slice {
-    let key = SliceKey::of(key.as_bytes());
+    let key = SliceKey::from_shown(key).unwrap_or_else(|| SliceKey::of(key.as_bytes()));
     Slice::new(key, key).expect("a key is its own slice")
 }
 
@@ -51,6 +51,7 @@ mod tests {
         assert_eq!(slice("0..ff"), "0..ff".parse().unwrap());
         let abc = SliceKey::of(b"abc");
         assert_eq!(slice("key:abc"), Slice::new(abc, abc).unwrap());
+        assert_eq!(slice(&format!("key:@{abc}")), slice("key:abc"));
         assert_eq!(slice("group:t").width(), 1 << 32);
         let error = "abc".parse::<KeySelector>().unwrap_err();
         assert!(error.contains("\"abc\" is no slice") && error.contains("key:KEY"), "{error}");

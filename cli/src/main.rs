@@ -68,10 +68,11 @@ enum CliCommand {
     Install(mandoline_setup::InstallArgs),
     /// Shows the assigner nodes and their leader, and each job with its tasks and load
     ///
-    /// MAX/MEAN and MIN/MEAN are the load of a job's busiest and least busy task, divided by the
-    /// mean load. KEYS% is a task's share of all keys. LATENCY is the median time of the task's
-    /// recent responses, and FAILED% is the share of them that failed. A job's generation is the
-    /// version of its assignment.
+    /// STATE says whether a job's requests are served now. MAX/MEAN and MIN/MEAN are the load of
+    /// its busiest and least busy task, divided by the mean load of the tasks that do not drain.
+    /// KEYS% is a task's share of all keys. LATENCY is the median time of the task's recent
+    /// responses, and FAILED% is the share of them that failed. A job's generation is the version
+    /// of its assignment.
     ///
     /// Example: mandoline status --json | jq '.jobs[].generation'
     Status(AdminArgs),

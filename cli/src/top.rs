@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use mandoline_cli_support::assigner_client::{AssignerClient, ClientArgs};
 use mandoline_cli_support::shutdown_signal;
-use mandoline_cli_support::status_output::{job_name, similar_job, units};
+use mandoline_cli_support::status_output::{job_name, job_state, similar_job, units};
 use mandoline_config_values::text::printable;
 use mandoline_core::model::name::JobName;
 use mandoline_core::model::user_error::UserError;
@@ -119,7 +119,7 @@ impl TopPage {
         let (title, mut rows): (String, Vec<TopRow>) = match job {
             Some(job) => {
                 let rows = job.tasks.iter().map(|task| task_row(job, task));
-                (format!("job {}", job_name(job)), rows.collect())
+                (format!("job {}: {}", job_name(job), job_state(job).name), rows.collect())
             }
             None => {
                 (format!("{} jobs", status.jobs.len()), status.jobs.iter().map(job_row).collect())
@@ -162,11 +162,7 @@ fn job_row(job: &pb::JobStatus) -> TopRow {
         name: job_name(job).to_owned(),
         load: job.tasks.iter().map(|task| task.load).sum(),
         slices: job.slices,
-        state: match job.unserved {
-            _ if job.stale => "unknown".to_owned(),
-            0 => String::new(),
-            unserved => format!("{unserved} without a task"),
-        },
+        state: job_state(job).name,
     }
 }
 
@@ -209,7 +205,7 @@ mod tests {
     fn the_busiest_task_is_on_top_and_every_line_fits() {
         let page = TopPage::new(&status(), None).unwrap();
         let lines = page.lines(60, 24);
-        assert_eq!(lines[0], "job kv, 150 per second, leader n2");
+        assert_eq!(lines[0], "job kv: unknown, 150 per second, leader n2");
         assert_eq!(lines[3], "kv-with-a-long-name     100.0      32  ##########");
         assert_eq!(lines[4], "kv-0                     50.0      32  #####");
         for (width, height) in [(40, 24), (10, 5), (1, 1), (300, 2)] {

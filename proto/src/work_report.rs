@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use mandoline_core::model::store_report::{HeavyKeys, LISTED_KEYS_MAX};
 use mandoline_core::model::work_report::{
     AlarmReport, CarryReport, HARMED_KEYS_MAX, LastReport, LossCause, Losses, MovedKeys,
-    NAMED_KEYS_MAX, PROBLEM_MAX_CHARS, PendingWork, ServerFaults, StateAtRisk, StayReason,
-    StayingKey, WorkReport,
+    NAMED_KEYS_MAX, PROBLEM_MAX_CHARS, PendingWork, ReloadStage, ReloadStatus, ServerFaults,
+    StateAtRisk, StayReason, StayingKey, WorkReport,
 };
 
 use crate::error::WireError;
@@ -38,6 +38,8 @@ message!(StateAtRisk = StateAtRisk { keys, slices });
 message!(LastReport = LastReport { task, session, process, is_gate, losses, at_risk });
 message!(ServerFaults = ServerFaults { workers, is_exposed });
 message!(AlarmReport = AlarmReport { failing, overdue, failing_keys });
+numbered!(ReloadStage = ReloadStage { Starting, Canary, Passing, Done, Failed, Stuck });
+message!(ReloadStatus = ReloadStatus { stage, what, advice; age = age_ms });
 message!(MovedKeys = MovedKeys { with_state, empty });
 message!(CarryReport = CarryReport { max_keys, moved; stop_time = stop_time_ms, grace = grace_ms });
 message!(
@@ -51,7 +53,8 @@ message!(
         store,
         store_status,
         heavy_keys,
-        alarms
+        alarms,
+        reload
     }
 );
 
@@ -80,6 +83,10 @@ pub fn take_work_report(request: &mut pb::SessionRequest) -> Option<Result<WorkR
         }
         if let Some(alarms) = &mut report.alarms {
             alarms.failing_keys.truncate(LISTED_KEYS_MAX);
+        }
+        if let Some(reload) = &mut report.reload {
+            reload.what = one_short_line(&reload.what);
+            reload.advice = reload.advice.as_deref().map(one_short_line);
         }
         let problems = [&mut report.pending.problem, &mut report.losses.problem];
         for problem in problems.into_iter().chain(report.store.as_mut().map(|it| &mut it.problem)) {

@@ -1,15 +1,17 @@
 //! The web page in real browsers, on a real cluster under load.
 
+mod connection;
+mod sign_in;
+pub(crate) mod job_state;
+
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
 use mandoline_proto::pb;
 use mandoline_tests::cluster::{Cluster, ProxyOptions};
 use mandoline_tests::command::{run, text};
-use mandoline_tests::http::ask;
 use mandoline_tests::jobs::cluster_with_job;
-use mandoline_tests::nodes::SingleNode;
-use mandoline_tests::paths::{program, write_file};
+use mandoline_tests::paths::program;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use serde_json::Value;
 
@@ -113,6 +115,10 @@ async fn an_operator_sees_load_moves_and_reasons_and_survives_a_lost_node() {
     browser.resize(320, 640);
     let fits = "return document.documentElement.scrollWidth <= innerWidth";
     browser.until_true("the page to fit", fits);
+    let is_whole = "const cells = [...document.querySelectorAll('.prose td')].filter((it) => it.checkVisibility());
+        const lines = (cell) => { const range = new Range(); range.selectNodeContents(cell); return range.getClientRects().length };
+        return cells.some((cell) => cell.matches('.hash')) && cells.every((cell) => lines(cell) <= 1)";
+    browser.until_true("hashes and names in one piece", is_whole);
 
     cluster.kill_node(follower);
     let moved = format!("return location.host !== '{node}' && location.hash === '#/job/kv'");
@@ -183,24 +189,4 @@ fn strangers_and_mistakes_get_a_clear_answer() {
         );
         assert!(response.contains(expected), "{target} {headers}: {response}");
     }
-}
-
-#[test]
-#[ignore = "needs browsers"]
-fn a_cluster_with_a_token_asks_for_it() {
-    let browser = Browser::start(BrowserKind::Chromium);
-    let data = tempfile::tempdir().unwrap();
-    let token = write_file(data.path(), "token", "0123456789abcdef0123456789abcdef\n");
-    let node = SingleNode::start(&["--token-file", &token]);
-    let client = node.address;
-    let response = ask(client, "GET", "/ui/api/events", "").unwrap();
-    assert_eq!(response.status, 401, "{}", response.body);
-    browser.open(&format!("http://{client}/ui/"));
-    browser.until_shown("This cluster has a token");
-    assert_eq!(browser.barriers(), Vec::<String>::new());
-    browser.run(
-        "document.querySelector('input').value = '0123456789abcdef0123456789abcdef';
-         document.querySelector('form button').click()",
-    );
-    browser.until_shown("leader");
 }

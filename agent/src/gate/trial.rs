@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mandoline::key_engine::ImportError;
 use mandoline::{SliceKey, Slicelet};
+use mandoline_core::model::work_report::ReloadStatus;
 use mandoline_core::owner::canary::ResponseLog;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
@@ -51,6 +52,13 @@ impl Gate {
     pub(crate) fn end_trial(&self) {
         self.state().is_on_trial.store(false, Ordering::Relaxed);
         self.set_canary_keys(None);
+    }
+
+    /// Tells the leader how a reload goes, if this server has a session.
+    pub(crate) fn report_reload(&self, status: &ReloadStatus) {
+        if let Some(slicelet) = self.state().task.slicelet() {
+            slicelet.report_reload(status.clone());
+        }
     }
 
     /// Frees what the reload has kept.

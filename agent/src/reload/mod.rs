@@ -5,6 +5,7 @@
 mod socket;
 mod connect;
 pub(crate) mod command;
+mod news;
 mod pass;
 
 use std::convert::Infallible;
@@ -16,6 +17,7 @@ use std::time::Duration;
 use mandoline_core::model::name::TaskName;
 use mandoline_core::model::reload::SIBLINGS_MAX;
 use mandoline_core::model::user_error::UserError;
+use mandoline_core::model::work_report::ReloadStage;
 use mandoline_upstream::health_check::HealthCheck;
 use rustix::process::geteuid;
 use tokio::sync::Mutex;
@@ -27,6 +29,7 @@ use crate::child::port::names_port;
 use crate::context::AgentContext;
 use crate::gate::server_address::ServerAddress;
 use crate::registrar::keep_registered;
+use crate::reload::news::announce_failure;
 use crate::reload::pass::{Pass, quote};
 use crate::reload::socket::{Connection, ReloadOrder, ReloadReport, listen};
 use crate::server_entry::ServerEntry;
@@ -115,6 +118,7 @@ impl Reloader {
         let Some(new) = started.await? else {
             output.flush().await;
             let failure = UserError::new("the new server cannot be started");
+            announce_failure(&self.servers, ReloadStage::Failed, &failure, None);
             return Ok(Err(format!("{}{failure}", quote(&output))));
         };
         Ok(Pass::new(&self.servers, new, finish_within, operator).run(&output).await)

@@ -13,7 +13,7 @@ use mandoline::slicelet::{SessionProblem, State};
 use mandoline_config_values::units::HumanDuration;
 use mandoline_core::model::text::counted;
 use mandoline_core::model::user_error::UserError;
-use mandoline_core::model::work_report::{MovedKeys, describe_losses};
+use mandoline_core::model::work_report::{MovedKeys, ReloadStage, describe_losses};
 use mandoline_core::owner::canary::{Canary, Verdict};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
@@ -23,6 +23,7 @@ use crate::gate::Gate;
 use crate::gate::state::Standing;
 use crate::gate::succession::is_refusal;
 use crate::gate::trial::RowTrial;
+use crate::reload::news::{announce, announce_failure};
 use crate::reload::socket::{Connection, ReloadReport};
 use crate::started_servers::{POLL_EVERY, RunningServer, StartedServers};
 
@@ -42,6 +43,11 @@ pub(super) struct Pass<'a> {
     /// The gate's lost keys and cut answers before the reload.
     losses_before: (u64, u64),
     moved_before: MovedKeys,
+    /// The stage under which the leader shows each line of progress. `None` after a failure, which
+    /// must stay in view.
+    stage: Option<ReloadStage>,
+    /// The result of the canary.
+    verdict: String,
     last_line: String,
     reported_at: Instant,
 }
@@ -75,6 +81,8 @@ impl<'a> Pass<'a> {
             operator,
             losses_before,
             moved_before,
+            stage: Some(ReloadStage::Starting),
+            verdict: "there was no canary".to_owned(),
             last_line: String::new(),
             reported_at,
         }
@@ -88,13 +96,27 @@ impl<'a> Pass<'a> {
             Ok(()) => {
                 self.report_moved_keys().await;
                 self.report_live_sessions().await;
-                return self.judge(began.elapsed()).map_err(|failure| failure.to_string());
+                let took = self.judge(began.elapsed());
+                let took = took.map_err(|it| self.fail(ReloadStage::Failed, &it, None))?;
+                announce(self.servers, ReloadStage::Done, format!("{took}; {}", self.verdict));
+                return Ok(took);
             }
-            Err(Failure::Unfinished(failure)) => return Err(failure.to_string()),
+            Err(Failure::Unfinished(failure)) => {
+                return Err(self.fail(ReloadStage::Stuck, &failure, None));
+            }
             Err(Failure::Rejected(failure)) => failure,
         };
+        self.fail(ReloadStage::Failed, &failure, Some("the keys pass back to the old server"));
         let outcome = self.go_back().await;
+        let failure = self.fail(ReloadStage::Failed, &failure, Some(&outcome));
         Err(format!("{}{failure}\n{outcome}", quote(output)))
+    }
+
+    /// Tells the leader of a failure, and returns its text for the operator.
+    fn fail(&mut self, stage: ReloadStage, failure: &UserError, outcome: Option<&str>) -> String {
+        self.stage = None;
+        announce_failure(self.servers, stage, failure, outcome);
+        failure.to_string()
     }
 
     async fn report_moved_keys(&mut self) {
@@ -145,6 +167,7 @@ impl<'a> Pass<'a> {
         }
         self.try_new_server().await?;
         self.new.gate().end_trial();
+        self.stage = Some(ReloadStage::Passing);
         self.old.iter().for_each(|server| server.gate().limit_session_wait(self.session_wait));
         self.report("the new server is healthy, and takes over the keys".to_owned()).await;
         let mut stall = StallWatch::new(self.stall_limit());
@@ -175,6 +198,7 @@ impl<'a> Pass<'a> {
         let Some(old) = old.filter(|_| new.is_on_trial()).map(|it| it.gate().clone()) else {
             return Ok(());
         };
+        self.stage = Some(ReloadStage::Canary);
         self.try_saved_rows(&old).await?;
         let Some(canary) = Canary::begin(clock.now(), &old.responses()) else { return Ok(()) };
         let (mut canary, keys) = match new.policy().keeps_sessions() {
@@ -218,6 +242,7 @@ impl<'a> Pass<'a> {
             0 => "the new server has passed the canary: its requests are still waiting, as they do at the old one".to_owned(),
             _ => format!("the new server has passed the canary: {result}"),
         };
+        self.verdict.clone_from(&news);
         self.report(news).await;
         Ok(())
     }
@@ -344,6 +369,13 @@ impl<'a> Pass<'a> {
     async fn report(&mut self, text: String) {
         self.last_line.clone_from(&text);
         self.reported_at = Instant::now();
+        match self.stage {
+            Some(stage @ ReloadStage::Passing) => {
+                announce(self.servers, stage, format!("{text}; {}", self.verdict));
+            }
+            Some(stage) => announce(self.servers, stage, text.clone()),
+            None => {}
+        }
         // The reload goes on without its operator.
         self.operator.send(&ReloadReport { text, exit_code: None }).await.ok();
     }

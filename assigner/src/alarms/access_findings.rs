@@ -48,14 +48,6 @@ pub(super) fn access_findings(
         add(AlarmKind::AccessFilesDiffer, node, what, "give all assigners the same --access-file");
     }
 
-    let now = certificate::now();
-    for (caller, day) in file.active().callers.ending_tokens(now) {
-        let ends = if day.is_over(now) { "ended" } else { "ends" };
-        let what = format!("the token of {} {ends} on {day}", caller.name);
-        let advice = "add its next token to the access file, and give it to the caller";
-        add(AlarmKind::TokenExpires, me, what, advice);
-    }
-
     if let Some((at, client)) = guard.counts().latest_shared_token()
         && at.elapsed() < SHARED_TOKEN_ALARM_FOR
     {
@@ -64,6 +56,18 @@ pub(super) fn access_findings(
         let what = format!("callers of {me} still use the token that all share{client}");
         let advice = "give them tokens of their own, then restart this node: callers show a new token only when they connect";
         add(AlarmKind::SharedTokenUsed, me, what, advice);
+    }
+
+    let now = certificate::now();
+    for (caller, day) in file.active().callers.ending_tokens(now) {
+        let ends = if day.is_over(now) { "ended" } else { "ends" };
+        findings.push(Finding {
+            kind: AlarmKind::TokenExpires,
+            about: AlarmSubject::Caller(caller.name.clone()),
+            detail: String::new(),
+            what: format!("the token of {} {ends} on {day}", caller.name),
+            advice: "add its next token to the access file, and give it to the caller".to_owned(),
+        });
     }
     findings
 }

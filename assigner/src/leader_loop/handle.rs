@@ -58,12 +58,17 @@ pub type PauseReportResult = Option<Result<(), PauseReportError>>;
 pub type TaskMeasurements = BTreeMap<SessionId, TaskMeasurement>;
 
 /// The leader's own data about a task.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TaskMeasurement {
     /// Its load as of the last round.
     pub load: Load,
     /// Whether the task has an open connection.
     pub connected: bool,
+    /// Whether it has lost its connection or fallen silent. A task that a new leader has yet to
+    /// hear from is neither connected nor away.
+    pub is_away: bool,
+    /// Whether its server fails the health checks.
+    pub is_unhealthy: bool,
     /// Whether the task reports far more load than its callers sent it.
     pub suspect: bool,
     /// The number of callers that avoid the task: their requests to it fail, though it sends

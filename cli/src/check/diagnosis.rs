@@ -37,8 +37,8 @@ pub(super) fn all_alarms(nodes: &[NodeResult]) -> Vec<pb::Alarm> {
     let all = reported.map(|(from, alarm)| explain(from, alarm));
     let mut alarms = BTreeMap::new();
     for alarm in all.chain(silent.map(|(node, _)| unreachable(node))) {
-        let identity = (alarm.name.clone(), alarm.job.clone(), alarm.node, alarm.document.clone());
-        alarms.entry(identity).or_insert(alarm);
+        let about = (alarm.job.clone(), alarm.node, alarm.document.clone(), alarm.caller.clone());
+        alarms.entry((alarm.name.clone(), about)).or_insert(alarm);
     }
     alarms.into_values().collect()
 }

@@ -11,8 +11,6 @@ use mandoline_core::model::name::{JobName, KindName, NameError};
 use mandoline_core::model::user_error::UserError;
 use mandoline_store::{Database, NamedKey};
 
-/// Alarms and logs print all digits of a hash.
-const HASH_DIGITS: usize = 16;
 /// The unnamed kind in options and lists. No name begins with this character.
 const UNNAMED: &str = "-";
 
@@ -90,7 +88,7 @@ impl KeyArgs {
     }
 
     fn hash(&self) -> Option<SliceKey> {
-        self.key.strip_prefix('@').filter(|digits| digits.len() == HASH_DIGITS)?.parse().ok()
+        SliceKey::from_shown(&self.key)
     }
 }
 

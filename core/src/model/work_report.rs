@@ -164,6 +164,36 @@ pub struct ServerFaults {
     pub is_exposed: bool,
 }
 
+/// How far a gate's reload has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReloadStage {
+    /// The new server is not healthy yet.
+    Starting,
+    /// The new server is on trial with a few keys.
+    Canary,
+    /// The new server takes over the keys.
+    Passing,
+    /// The new server has taken over, without a loss.
+    Done,
+    /// The new server was rejected, or the reload has lost work.
+    Failed,
+    /// No key has passed for a long time, so both servers run on.
+    Stuck,
+}
+
+/// The latest news of a gate's reload. All its sessions repeat them, so they outlast either server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReloadStatus {
+    /// How far the reload has come.
+    pub stage: ReloadStage,
+    /// What happens, or how the reload has ended.
+    pub what: String,
+    /// What the operator can do about a failure.
+    pub advice: Option<String>,
+    /// The time since these news.
+    pub age: Duration,
+}
+
 /// What a task reports if its state moves key by key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CarryReport {
@@ -223,6 +253,8 @@ pub struct WorkReport {
     pub heavy_keys: Option<HeavyKeys>,
     /// The late alarms of its keys, if they can have any.
     pub alarms: Option<AlarmReport>,
+    /// Its latest reload, if it is a gate that has had one.
+    pub reload: Option<ReloadStatus>,
 }
 
 impl AlarmReport {

@@ -6,13 +6,16 @@ mod notices;
 mod tables;
 
 pub use crate::status_output::json::{
-    hint_json, incidents_json, job_json, quarantine_json, status_json, task_json,
+    deploy_json, hint_json, incidents_json, job_json, quarantine_json, state_json, status_json,
+    task_json,
 };
-pub use crate::status_output::notices::{hints, incidents, quarantine_line, stale_warning};
+pub use crate::status_output::notices::{
+    deploys, hints, incidents, job_states, quarantine_line, stale_warning,
+};
 pub use crate::status_output::tables::{job_page, job_table, node_table, status_table, task_table};
 pub use crate::status_output::values::{
-    generation, has_too_few_requests, imbalance, job_name, millionths, similar_job, slice,
-    task_named, units,
+    generation, has_too_few_requests, imbalance, job_name, job_state, millionths, similar_job,
+    slice, task_named, units,
 };
 
 #[cfg(test)]
@@ -51,6 +54,7 @@ mod tests {
             generation: Some(pb::Generation { incarnation: 1, number: 42 }),
             slices: 4,
             churn: Some(pb::Churn { moves: 7, keys: 250_000, load: 125_000 }),
+            state: Some(pb::JobState { name: "served".to_owned(), ..Default::default() }),
             tasks: vec![task("a", 1, 3_000), task("b", 2, 1_000)],
             ..Default::default()
         };
@@ -125,8 +129,8 @@ cluster 00000000000000000000000000000000  leader n1  term 3  applied 12 of 12
 NODE  CLIENTS         PEERS           ROLE    REACHABLE  LOG
 n1    127.0.0.1:7400  127.0.0.1:7401  leader  yes         12
 
-JOB  VERSION  GENERATION  TASKS  SLICES  UNSERVED  LOAD  MAX/MEAN  MOVES  MIN/MEAN  IDLEST
-kv         1        1.42      2       4         0   4.0      1.50      7      0.50  b
+JOB  VERSION  GENERATION  TASKS  SLICES  UNSERVED  LOAD  MAX/MEAN  MOVES  MIN/MEAN  IDLEST  STATE
+kv         1        1.42      2       4         0   4.0      1.50      7      0.50  b       served
 
 TASK  JOB  SESSION  ADDRESS         PHASE    CONNECTED  SLICES  LOAD  KEYS%
 a     kv   s1       127.0.0.1:9001  serving  yes             2   3.0   50.0
@@ -156,6 +160,14 @@ b     kv   s2       127.0.0.1:9002  serving  yes             2   1.0   50.0
         assert_eq!(job["tasks"][0]["metrics"], json!({ "memory": 2.5 }));
         assert_eq!(job["idlest"], json!({ "task": "b", "of_mean": 0.5 }));
         assert_eq!(job["hints"][0]["hint"], "key_too_hot");
+    }
+
+    #[test]
+    fn a_task_that_reloads_counts_once() {
+        let mut status = status();
+        status.jobs[0].tasks.push(task("b", 3, 2_000));
+        assert_eq!(imbalance(&status.jobs[0]), Some(1.0));
+        assert!(status_table(&status).contains("1.42      2  "), "{}", status_table(&status));
     }
 
     #[test]

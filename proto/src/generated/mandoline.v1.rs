@@ -769,6 +769,22 @@ pub struct WorkReport {
     /// Only from tasks whose keys can have alarms.
     #[prost(message, optional, tag = "10")]
     pub alarms: ::core::option::Option<AlarmReport>,
+    /// Only from gates that have had a reload.
+    #[prost(message, optional, tag = "11")]
+    pub reload: ::core::option::Option<ReloadStatus>,
+}
+/// The latest news of a gate's reload.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReloadStatus {
+    #[prost(enumeration = "ReloadStage", tag = "1")]
+    pub stage: i32,
+    /// What happens, and what to do about a failure. The leader reads 300 characters of each.
+    #[prost(string, tag = "2")]
+    pub what: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub advice: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub age_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AlarmReport {
@@ -1220,6 +1236,47 @@ pub mod offer_reply {
         Taken(super::Taken),
         #[prost(message, tag = "2")]
         Redirect(super::Redirect),
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ReloadStage {
+    Unspecified = 0,
+    Starting = 1,
+    Canary = 2,
+    Passing = 3,
+    Done = 4,
+    Failed = 5,
+    Stuck = 6,
+}
+impl ReloadStage {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "RELOAD_STAGE_UNSPECIFIED",
+            Self::Starting => "RELOAD_STAGE_STARTING",
+            Self::Canary => "RELOAD_STAGE_CANARY",
+            Self::Passing => "RELOAD_STAGE_PASSING",
+            Self::Done => "RELOAD_STAGE_DONE",
+            Self::Failed => "RELOAD_STAGE_FAILED",
+            Self::Stuck => "RELOAD_STAGE_STUCK",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "RELOAD_STAGE_UNSPECIFIED" => Some(Self::Unspecified),
+            "RELOAD_STAGE_STARTING" => Some(Self::Starting),
+            "RELOAD_STAGE_CANARY" => Some(Self::Canary),
+            "RELOAD_STAGE_PASSING" => Some(Self::Passing),
+            "RELOAD_STAGE_DONE" => Some(Self::Done),
+            "RELOAD_STAGE_FAILED" => Some(Self::Failed),
+            "RELOAD_STAGE_STUCK" => Some(Self::Stuck),
+            _ => None,
+        }
     }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -4668,6 +4725,42 @@ pub struct JobStatus {
     /// The database that has that store, if the job has recorded it.
     #[prost(message, optional, tag = "29")]
     pub database: ::core::option::Option<DatabaseIdentity>,
+    #[prost(message, optional, tag = "30")]
+    pub state: ::core::option::Option<JobState>,
+    /// Those that need attention come first. Empty unless the leader answers.
+    #[prost(message, repeated, tag = "31")]
+    pub deploys: ::prost::alloc::vec::Vec<Deploy>,
+}
+/// Whether the requests of a job are served now.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobState {
+    /// `served`, `paused`, `degraded`, `failing`, `unknown` or `no_task_yet`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Why not, and what to do. Both are empty if there is nothing to say.
+    #[prost(string, tag = "2")]
+    pub why: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub advice: ::prost::alloc::string::String,
+}
+/// The drain or the recent reload of one task.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Deploy {
+    #[prost(string, tag = "1")]
+    pub task: ::prost::alloc::string::String,
+    /// Such as `canary` or `drain_stuck`. `docs/operations.md` lists them.
+    #[prost(string, tag = "2")]
+    pub stage: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub what: ::prost::alloc::string::String,
+    /// What to do next.
+    #[prost(string, tag = "4")]
+    pub advice: ::prost::alloc::string::String,
+    #[prost(bool, tag = "5")]
+    pub needs_attention: bool,
+    /// For a reload, the time since these news.
+    #[prost(uint64, optional, tag = "6")]
+    pub before_ms: ::core::option::Option<u64>,
 }
 /// The work that a process has lost since it started.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5266,6 +5359,9 @@ pub struct Alarm {
     /// The document that it is about, or empty.
     #[prost(string, tag = "7")]
     pub document: ::prost::alloc::string::String,
+    /// The named caller that it is about, or empty.
+    #[prost(string, tag = "8")]
+    pub caller: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PageDataRequest {

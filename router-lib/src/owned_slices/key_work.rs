@@ -7,7 +7,8 @@ use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::store_report::{HeavyKeys, StoreOrders, StoreReport, StoreStatus};
 use mandoline_core::model::time::Time;
 use mandoline_core::model::work_report::{
-    AlarmReport, CarryReport, LossCause, Losses, PendingWork, ServerFaults, WorkReport,
+    AlarmReport, CarryReport, LossCause, Losses, PendingWork, ReloadStatus, ServerFaults,
+    WorkReport,
 };
 use mandoline_core::owner::finishing::{Finisher, StatePath};
 use mandoline_core::session::StateLedger;
@@ -49,6 +50,8 @@ pub(crate) struct WorkLedger {
     /// The leader's answer to those three.
     pub(crate) store_orders: StoreOrders,
     pub(crate) alarms: Option<AlarmReport>,
+    /// The latest news of the gate's reload, and when they came.
+    pub(crate) reload: Option<(ReloadStatus, Instant)>,
     /// Why the latest key could not be carried.
     pub(crate) problem: Option<String>,
     /// Stays empty unless the task transfers state in an exclusive job.
@@ -112,6 +115,7 @@ impl WorkLedger {
             store_status: self.store_status.clone(),
             heavy_keys: self.heavy_keys.clone(),
             alarms: self.alarms.clone(),
+            reload: self.reload.clone().map(|(it, at)| ReloadStatus { age: at.elapsed(), ..it }),
             store: self
                 .store
                 .clone()

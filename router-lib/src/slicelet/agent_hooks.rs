@@ -6,9 +6,10 @@ use mandoline_access::certificate::CertificateName;
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::name::JobName;
 use mandoline_core::model::slice::Slice;
-use mandoline_core::model::work_report::{AlarmReport, ServerFaults};
+use mandoline_core::model::work_report::{AlarmReport, ReloadStatus, ServerFaults};
 use mandoline_core::owner::finishing::OwnerHealth;
 use mandoline_plumbing::lock::lock;
+use tokio::time::Instant;
 use tonic::Status;
 
 use crate::port_guard::{CallerTrust, PortGuard};
@@ -19,6 +20,11 @@ impl Slicelet {
     /// Reports the server's faults. Each fault raises an alarm.
     pub fn report_server(&self, faults: ServerFaults) {
         lock(&self.owned.ledger).server = Some(faults);
+    }
+
+    /// Reports the latest news of the gate's reload, which operators then see in the job's status.
+    pub fn report_reload(&self, status: ReloadStatus) {
+        lock(&self.owned.ledger).reload = Some((status, Instant::now()));
     }
 
     /// Reports the alarms of keys that are late.

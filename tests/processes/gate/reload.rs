@@ -46,15 +46,20 @@ impl Gate {
     }
 
     fn with_options(scene: &Scene, more: &[&str]) -> (Self, Server) {
+        let (gate, server) = Self::named(scene, "a", more);
+        assert_eq!(["ann", "bob"].map(|key| add(gate.address, key, "1")), ["1"; 2]);
+        (gate, server)
+    }
+
+    fn named(scene: &Scene, name: &str, more: &[&str]) -> (Self, Server) {
         let dir = tempfile::tempdir().unwrap();
         let script = write_file(dir.path(), "version", GOOD);
         let address = free_address();
-        let args = ["--name", "a", "--gate", &address.to_string(), "--key", "path:0"];
+        let args = ["--name", name, "--gate", &address.to_string(), "--key", "path:0"];
         let command = ["--", "sh", &script];
         let mut agent = scene.process("agent", &[&args, more, &command].concat());
         let first = agent.line("at ").split(' ').next().unwrap().parse().unwrap();
         let server = Server::start(first, HookMode::Works);
-        assert_eq!(["ann", "bob"].map(|key| add(address, key, "1")), ["1"; 2]);
         (Self { address, agent, dir }, server)
     }
 
@@ -212,22 +217,89 @@ fn a_key_passes_after_its_answer_and_other_changes_are_refused_meanwhile() {
 
 #[test]
 #[ignore = "needs browsers"]
-fn the_web_page_shows_both_servers_until_the_reload_ends() {
+fn the_web_page_shows_a_reload_as_one_task_and_then_its_outcome() {
     let browser = Browser::start(BrowserKind::Chromium);
     let scene = Scene::start(EXCLUSIVE);
     let (gate, old) = Gate::start(&scene, CARRY);
     browser.open(&format!("http://{}/ui/", scene.assigner));
 
     let (reload, _new, mut talk) = gate.reload_halfway();
-    browser.until_shown("reloading: old server");
-    browser.until_shown("reloading: new server");
+    browser.until_shown("of its keys at the new server");
+    browser.until_shown("a: passing: ");
+    let tasks = "return /Tasks\\s+1\\s/i.test(document.querySelector('.facts').innerText)";
+    browser.until_true("one task", tasks);
+    // The old and the new server have their load together, wherever the keys are.
+    until("the task's load", || {
+        gate.headers("bob");
+        browser.text().contains("a is the busiest task, with 100 % of the mean").then_some(())
+    });
+    let listed = scene.run("job list");
+    let row = listed.lines().find(|line| line.starts_with("rooms")).unwrap();
+    assert_eq!(row.split_whitespace().nth(3), Some("1"), "{listed}");
 
     old.finish_slow_request();
     talk.rest();
     reload.ends(0, &["reloaded in"]);
     let is_over = "return !document.body.innerText.includes('reloading')";
     browser.until_true("the end of the reload", is_over);
+    browser.until_shown("a: reloaded: reloaded in");
+    assert!(!browser.text().contains("Tasks that went away"));
     assert_eq!(browser.errors(), Vec::<String>::new());
+}
+
+#[test]
+#[ignore = "needs browsers"]
+fn the_web_page_counts_the_reloads_that_it_has_no_room_for() {
+    let browser = Browser::start(BrowserKind::Chromium);
+    let scene = Scene::start(EXCLUSIVE);
+    let options = [CARRY, &["--hook", HOOK]].concat();
+    let start = |number| {
+        let (mut gate, server) = Gate::named(&scene, &format!("t{number}"), &options);
+        gate.agent.event("Task is registered", &[]);
+        (gate, server)
+    };
+    let gates: Vec<_> = (1..=12).map(start).collect();
+    browser.open(&format!("http://{}/ui/", scene.assigner));
+
+    let reloads: Vec<_> = gates.iter().map(|(gate, _)| gate.reload(GOOD, &[])).collect();
+    browser.until_shown("2 more: `mandoline status` lists them");
+    let _servers: Vec<_> =
+        reloads.iter().map(|reload| Server::start(reload.address, HookMode::Works)).collect();
+    for reload in reloads {
+        reload.ends(0, &["reloaded in"]);
+    }
+    until("all outcomes", || {
+        (scene.run("status").matches("deploy reloaded").count() == 12).then_some(())
+    });
+    let is_calm = "const text = document.body.innerText;
+        return /Tasks\\s+12\\s/i.test(text) && text.match(/: reloaded: /g)?.length === 10";
+    browser.until_true("twelve tasks, and ten of the outcomes", is_calm);
+    assert_eq!(browser.errors(), Vec::<String>::new());
+}
+
+#[test]
+#[ignore = "needs browsers"]
+fn the_web_page_shows_a_canary_and_its_verdict() {
+    let browser = Browser::start(BrowserKind::Chromium);
+    let scene = Scene::start(EXCLUSIVE);
+    let (gate, _old) = Gate::without_checks(&scene, &[CARRY, &["--hook", HOOK]].concat());
+    browser.open(&format!("http://{}/ui/", scene.assigner));
+    assert_eq!(["ann", "bob"].map(|key| add(gate.address, key, "2")), ["12"; 2]);
+
+    let reload = gate.reload(GOOD, &[]);
+    browser.until_shown("a: starting: ");
+    let new = Server::start(reload.address, HookMode::Missing);
+    new.set_healthy(false);
+    // Only an active service gets a canary.
+    assert_eq!(["ann", "bob", "ann"].map(|key| add(gate.address, key, "")), ["12"; 3]);
+    new.set_hook(HookMode::Works);
+    browser.until_shown("a: canary: trying the new server");
+
+    gate.count_failures_during(reload, 1, &["fails more often than the old one"]);
+    browser.until_shown("a: reload failed: the old server serves on, and nothing is lost; the new server fails more often");
+    browser.until_shown("What to do: fix the new version");
+    assert!(scene.run("status").contains("deploy reload_failed: job rooms: a: the old server"));
+    assert_eq!(browser.barriers(), Vec::<String>::new());
 }
 
 #[test]

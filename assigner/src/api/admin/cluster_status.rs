@@ -13,7 +13,7 @@ use crate::alarms::{Alarm, AlarmSubject};
 use crate::api::admin::context::AdminContext;
 use crate::api::admin::jobs;
 use crate::api::admin::leader_router::{LEADER_STATUS_TIMEOUT, ask_leader};
-use crate::api::admin::rights::{reads, sees, sees_pause};
+use crate::api::admin::rights::{reads, sees, sees_caller, sees_pause};
 use crate::raft::{MemberStatus, RaftRole};
 use crate::wall_clock::wall_time;
 
@@ -82,6 +82,7 @@ pub(super) async fn check(
     let mut reply = own_alarms(context);
     let caller = Caller::of(request.extensions());
     reply.alarms.retain(|alarm| sees(&caller, &alarm.job) && reads(&caller, &alarm.document));
+    reply.alarms.retain(|alarm| sees_caller(&caller, &alarm.caller));
     reply.calls.retain(|count| caller.may(Need::Admin) || caller.name() == Some(&count.caller));
     Ok(reply)
 }
@@ -108,6 +109,7 @@ fn alarm(alarm: &Alarm) -> pb::Alarm {
         AlarmSubject::Cluster => pb::Alarm::default(),
         AlarmSubject::Node(node) => pb::Alarm { node: node.0, ..pb::Alarm::default() },
         AlarmSubject::Job(job) => pb::Alarm { job: job.to_string(), ..pb::Alarm::default() },
+        AlarmSubject::Caller(name) => pb::Alarm { caller: name.clone(), ..pb::Alarm::default() },
         AlarmSubject::Document(name) => {
             pb::Alarm { document: name.clone(), ..pb::Alarm::default() }
         }

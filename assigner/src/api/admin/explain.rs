@@ -23,10 +23,11 @@ use tonic::{Request, Status};
 
 use crate::api::admin::context::AdminContext;
 use crate::api::admin::job_history::move_record;
-use crate::api::admin::job_page::{move_json, round};
+use crate::api::admin::job_page::move_json;
 use crate::api::admin::leader_router::{LEADER_STATUS_TIMEOUT, ask_leader};
 use crate::api::admin::rights::sees_private_keys;
 use crate::api::admin::statuses::refused;
+use crate::api::admin::task_rows::round;
 use crate::wall_clock::wall_time;
 
 /// The most findings in an explanation. The JSON of `status` has all slow or failing tasks.

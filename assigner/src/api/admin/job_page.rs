@@ -10,39 +10,25 @@ use mandoline_core::leader::machine::NextRound;
 use mandoline_core::log::state::{Job, PastMove};
 use mandoline_core::model::generation::Generation;
 use mandoline_core::model::load::Load;
-use mandoline_core::model::name::TaskName;
 use mandoline_core::model::slice::Slice;
 use mandoline_core::model::spec::Ratio;
-use mandoline_core::model::store_report::StoreReport;
-use mandoline_core::model::task::{SessionId, Task, TaskPhase};
 use mandoline_proto::pb;
 use serde_json::{Value, json};
 
 use crate::api::admin::job_history::move_record;
-use crate::leader_loop::TaskMeasurement;
+use crate::api::admin::task_rows::{TaskRow, round};
 
 /// The rows of the tables of tasks, rounds and moves.
 const TASKS_SHOWN: usize = 50;
 const ROUNDS_SHOWN: usize = 20;
 const MOVES_SHOWN: usize = 50;
 /// The rows of tasks that fail, drain or reload, and of moves in progress.
-const CHANGES_SHOWN: usize = 10;
+pub(super) const CHANGES_SHOWN: usize = 10;
 /// The points of the curve with the load of all tasks.
 const CURVE_POINTS: usize = 200;
 
 /// Describes a job: its tasks against the band, and its moves.
-pub(super) fn describe(
-    job: &Job,
-    next: Option<&NextRound>,
-    measurements: &BTreeMap<SessionId, TaskMeasurement>,
-    stores: &BTreeMap<SessionId, StoreReport>,
-    slices: &[(Slice, Load)],
-) -> Value {
-    let tasks = &job.assignment.tasks;
-    let counts = slice_counts(job);
-    let key_shares: BTreeMap<&SessionId, f64> =
-        tasks.keys().zip(job.assignment.key_shares()).collect();
-
+pub(super) fn describe(job: &Job, next: Option<&NextRound>, tasks: &[TaskRow<'_>]) -> Value {
     let round_ahead = next.and_then(|next| next.round.as_ref());
     let next_preview = round_ahead.map(preview);
     // The loads before the round are the reason for its moves. Without moves, they stay as they
@@ -54,96 +40,39 @@ pub(super) fn describe(
         None
     };
     let before = before.as_ref().or(next_preview.as_ref());
-    let of_mean = |session: SessionId| {
-        let task = before.and_then(|before| before.task(session));
-        task.map_or(0.0, |task| ratio_as_f64(task.of_mean))
-    };
 
-    let mut order: Vec<(f64, SessionId)> = tasks.keys().map(|it| (of_mean(*it), *it)).collect();
-    order.sort_by(|a, b| b.0.total_cmp(&a.0));
-    let points = if next_preview.is_some() { order.len().min(CURVE_POINTS) } else { 0 };
+    let ratios: Vec<f64> = tasks.iter().filter_map(|task| task.of_mean).collect();
+    let points = ratios.len().min(CURVE_POINTS);
     // The first and the last task are always among the points.
-    let point = |index: usize| round(order[index * (order.len() - 1) / (points - 1).max(1)].0);
+    let point = |index: usize| round(ratios[index * (ratios.len() - 1) / (points - 1).max(1)]);
 
-    let reloads = reload_roles(job);
-    // Such tasks have little load, so in a large job they are not among the busiest.
-    let is_faulty = |session: &SessionId| {
-        stores.get(session).is_some_and(|store| store.problem.is_some())
-            || measurements.get(session).is_some_and(|task| {
-                !task.connected || task.avoided_by > 0 || task.performance.limit.is_some()
-            })
-    };
-    let is_changing = |session: &SessionId| {
-        tasks[session].phase == TaskPhase::Draining || reloads.contains_key(session)
-    };
-    let faulty = order.iter().filter(|(_, it)| is_faulty(it));
-    let changing = order.iter().filter(|(_, it)| is_changing(it) && !is_faulty(it));
+    // Such tasks may have little load, so in a large job they are not among the busiest.
+    let faulty = tasks.iter().filter(|it| it.is_faulty());
+    let changing =
+        tasks.iter().filter(|it| (it.is_draining() || it.is_reloading()) && !it.is_faulty());
+    let task = |task: &TaskRow<'_>| task.json(job);
     let (moving, slices_moving) = moves_in_progress(job);
 
-    let task = |(ratio, session): &(f64, SessionId)| {
-        let task = &tasks[session];
-        let measurement = measurements.get(session);
-        json!({
-            "name": task.info.name.as_str(),
-            "session": session.0,
-            "address": task.info.address.as_str(),
-            "zone": task.info.labels.get("zone"),
-            "revision": task.info.revision,
-            "began": job.began.get(session).map(|began| began.as_millis()),
-            "slices": counts.get(session).copied().unwrap_or_default(),
-            "keys": round(key_shares[session]),
-            "load": measurement.map(|measurement| round(measurement.load.units())),
-            "of_mean": next_preview.as_ref().map(|_| round(*ratio)),
-            "draining": task.phase == TaskPhase::Draining,
-            "reload": reloads.get(session),
-            "connected": measurement.is_none_or(|measurement| measurement.connected),
-            "avoided_by": measurement.map_or(0, |measurement| measurement.avoided_by),
-            "store": stores.get(session).map(|store| json!({ "text": store.summary(), "is_failing": store.problem.is_some() })),
-            "limited": measurement.and_then(|measurement| Some(measurement.performance.limit?.to_string())),
-        })
-    };
-
-    let total: Load = slices.iter().map(|(_, load)| *load).sum();
     json!({
         "name": job.spec.name.as_str(),
         "version": job.version,
         "generation": job.assignment.generation.to_string(),
         "tasks": tasks.len(),
-        "slices": slices.len(),
-        "unserved": unserved(job),
-        "frozen": job.frozen,
-        "load": round(total.units()),
+        "slices": job.assignment.slices.count(),
         "hold": next.and_then(|next| next.hold).map(|hold| hold.to_string()),
         "next_moves": next_preview.as_ref().map(|_| moves),
         "next_reasons": next_preview.as_ref().zip(before).map(|(next_preview, before)| next_reasons(job, next_preview, before)),
         "ceiling": next_preview.as_ref().map(|next_preview| ratio_as_f64(next_preview.ceiling)),
         "curve": (0..points).map(point).collect::<Value>(),
-        "busiest": order.iter().take(TASKS_SHOWN).map(task).collect::<Value>(),
+        "busiest": tasks.iter().take(TASKS_SHOWN).map(task).collect::<Value>(),
         "notable": faulty.chain(changing).take(CHANGES_SHOWN).map(task).collect::<Value>(),
         "moving": moving,
         "slices_moving": slices_moving,
-        "idlest": order.iter().rfind(|(_, it)| !is_changing(it)).map(task),
+        "idlest": tasks.iter().rfind(|it| !it.is_draining()).map(task),
         "moves": job.history.iter().rev().take(MOVES_SHOWN).map(|it| past_move(job, it)).collect::<Value>(),
         "rounds": past_rounds(job),
         "move_marks": move_marks(job),
     })
-}
-
-/// Finds the sessions of tasks that reload, and says whether each has the old server or the new.
-fn reload_roles(job: &Job) -> BTreeMap<SessionId, &'static str> {
-    let mut by_name: BTreeMap<&TaskName, Vec<&Task>> = BTreeMap::new();
-    for task in job.assignment.tasks.values() {
-        by_name.entry(&task.info.name).or_default().push(task);
-    }
-
-    let mut roles = BTreeMap::new();
-    for mut siblings in by_name.into_values().filter(|siblings| siblings.len() > 1) {
-        siblings.sort_by_key(|task| Reverse(task.info.abilities.reload));
-        for (rank, task) in siblings.iter().enumerate() {
-            roles.insert(task.session, if rank == 0 { "new" } else { "old" });
-        }
-    }
-    roles
 }
 
 /// Groups the hand-offs by their tasks and phase. Returns the largest groups, and the number of
@@ -162,17 +91,6 @@ fn moves_in_progress(job: &Job) -> (Value, usize) {
         json!({ "from": from.and_then(name), "to": name(to), "phase": phase.to_string(), "slices": slices })
     });
     (rows.collect(), total)
-}
-
-/// Counts the slices of each task.
-fn slice_counts(job: &Job) -> BTreeMap<SessionId, usize> {
-    let mut counts: BTreeMap<SessionId, usize> = BTreeMap::new();
-    for (_, assigned) in job.assignment.slices.iter() {
-        for replica in assigned.replicas.as_slice() {
-            *counts.entry(replica.session).or_default() += 1;
-        }
-    }
-    counts
 }
 
 /// Describes the hottest keys and groups. Without any, the leader lists slices, which are left out.
@@ -289,11 +207,6 @@ pub(super) fn ratio_as_f64(ratio: Ratio) -> f64 {
     f64::from(ratio.millionths()) / 1e6
 }
 
-/// Rounds a number to three digits after the point, to keep the page's data short.
-pub(super) fn round(value: f64) -> f64 {
-    (value * 1e3).round() / 1e3
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -307,25 +220,6 @@ mod tests {
     use mandoline_core::model::task::TaskInfo;
 
     use super::*;
-
-    #[test]
-    fn the_newest_server_of_a_reloading_task_is_the_new_one() {
-        let kv: JobName = "kv".parse().unwrap();
-        let mut state = ClusterState::default();
-        state
-            .apply(Command::ApplyJob { spec: JobSpec::new(kv.clone()), if_version: None })
-            .unwrap();
-        let mut job = state.job(&kv).unwrap().clone();
-        for (session, name, reload) in [(1, "a", 2), (2, "a", 1), (3, "b", 5)] {
-            let mut info = TaskInfo::new(name.parse().unwrap(), session, "h:1".parse().unwrap());
-            info.abilities.reload = reload;
-            let task = Arc::new(Task::new(SessionId(session), info));
-            Arc::make_mut(&mut job.assignment).tasks.insert(task.session, task);
-        }
-
-        let roles: Vec<_> = reload_roles(&job).into_iter().collect();
-        assert_eq!(roles, [(SessionId(1), "new"), (SessionId(2), "old")]);
-    }
 
     #[test]
     fn a_round_is_explained_by_the_loads_before_it() {
@@ -360,13 +254,8 @@ mod tests {
             limits: vec![],
             surge: None,
         };
-        let page = describe(job, Some(&next), &BTreeMap::new(), &BTreeMap::new(), &[]);
+        let page = describe(job, Some(&next), &[]);
 
-        let busiest = &page["busiest"][0];
-        assert_eq!(busiest["name"], "kv-1");
-        assert!(busiest["of_mean"].as_f64() > page["ceiling"].as_f64(), "{busiest}");
-        assert!((0.3..0.36).contains(&busiest["keys"].as_f64().unwrap()), "{busiest}");
-        assert!(page["idlest"]["of_mean"].as_f64() < Some(0.7), "{page}");
         assert!(page["next_moves"].as_u64() > Some(0));
         assert_eq!(page["next_reasons"], json!([["load", page["next_moves"]]]));
         // The first plan is one round, however many slices it placed.

@@ -3,9 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mandoline_access::caller::Caller;
 use mandoline_core::leader::brake::CallerVerdict;
-use mandoline_core::leader::caller_reports::CallerTotals;
 use mandoline_core::leader::hints::Hint;
 use mandoline_core::log::state::{Job, JobStore};
 use mandoline_core::model::load::Load;
@@ -17,21 +15,21 @@ use mandoline_proto::pb;
 
 use crate::alarms::AlarmKind;
 use crate::api::admin::context::AdminContext;
-use crate::api::admin::rights::sees_private_keys;
+use crate::api::admin::deploys::DeployFacts;
+use crate::job_state::StateSources;
 use crate::leader_loop::{ActiveBrake, TaskMeasurement};
 use crate::task_loss::loss_summary;
 use crate::wall_clock::wall_time;
 
 /// Returns the status of a job, with the leader's measurements if they are known, else with the
-/// stored loads.
+/// stored loads. Without `shows_keys`, keys are named by their hashes.
 pub(super) fn job_status(
     context: &AdminContext,
-    caller: &Caller,
+    sources: &StateSources,
     job: &Job,
     measurements: &BTreeMap<SessionId, TaskMeasurement>,
-    offered: &CallerTotals,
-    brake: Option<&ActiveBrake>,
     hints: Vec<Hint>,
+    shows_keys: bool,
 ) -> pb::JobStatus {
     let AdminContext { consensus, leader, .. } = context;
     let name = &job.spec.name;
@@ -41,7 +39,8 @@ pub(super) fn job_status(
     let stores = leader.work.stores(name);
     let last_requests = leader.work.last_requests(name);
     let losses = leader.work.losses(name, consensus.incidents(), wall_time());
-    let shows_keys = sees_private_keys(caller, name.as_str());
+    let offered = sources.callers.get(name).cloned().unwrap_or_default();
+    let stale = consensus.role().borrow().leader_term().is_none();
 
     let mut task_totals: BTreeMap<SessionId, (u64, Load)> = BTreeMap::new();
     let mut unserved = 0;
@@ -90,6 +89,13 @@ pub(super) fn job_status(
         }
     };
 
+    let tasks: Vec<_> =
+        job.assignment.tasks.iter().zip(job.assignment.key_shares()).map(task).collect();
+    let faults = &sources.faults(job, measurements);
+    let reloads = leader.work.reloads(name);
+    let facts = DeployFacts { job, tasks: &tasks, faults, pending: &pending, reloads };
+    let deploys = if stale { Vec::new() } else { facts.deploys() };
+
     let hint = |Hint { kind, what, advice }| pb::Hint { name: kind.to_string(), what, advice };
     let late_alarms = leader.work.key_alarms(name).into_iter().filter_map(|(session, report)| {
         let (what, advice) = report.describe(&job.assignment.tasks.get(&session)?.info.name)?;
@@ -97,7 +103,9 @@ pub(super) fn job_status(
     });
     pb::JobStatus {
         hints: hints.into_iter().map(hint).chain(late_alarms).collect(),
-        stale: consensus.role().borrow().leader_term().is_none(),
+        stale,
+        state: Some(sources.state_of(job, measurements).into()),
+        deploys,
         incidents: incidents(context, name),
         losses: losses.iter().map(Into::into).collect(),
         deleting: job.deleting,
@@ -109,20 +117,20 @@ pub(super) fn job_status(
         generation: Some(job.assignment.generation.into()),
         slices: job.assignment.slices.count() as u64,
         churn: Some((&job.churn).into()),
-        tasks: job.assignment.tasks.iter().zip(job.assignment.key_shares()).map(task).collect(),
+        tasks,
         unserved,
         frozen: job.frozen,
         pins: job.pins.iter().map(pb::Pin::from).collect(),
         callers: offered.callers as u64,
         offered: offered.load.milli(),
         offered_failed: offered.failed.milli(),
-        brake: brake.map(|brake_state| brake_status(job, brake_state)),
+        brake: sources.brakes.get(name).map(|brake_state| brake_status(job, brake_state)),
         confined: job.quarantines.iter().map(pb::Confined::from).collect(),
     }
 }
 
 /// Describes the recent incidents of a job, and its lost work.
-pub(super) fn incidents(context: &AdminContext, job: &JobName) -> Vec<pb::Incidents> {
+fn incidents(context: &AdminContext, job: &JobName) -> Vec<pb::Incidents> {
     let log = context.consensus.incidents();
     let mut incidents = log.summaries(job, wall_time());
     incidents.extend(loss_summary(&context.leader.work.losses(job, log, wall_time())));

@@ -16,8 +16,9 @@ use crate::api::admin::leader_router::{
     LEADER_STATUS_TIMEOUT, apply_at_leader, ask_leader, at_leader,
 };
 use crate::api::admin::operator::operator_of;
-use crate::api::admin::rights::sees;
+use crate::api::admin::rights::{sees, sees_private_keys};
 use crate::api::admin::statuses::refused;
+use crate::job_state::StateSources;
 use crate::raft::ProposeError;
 
 /// An id is a UUID. The limit keeps anything else out of the log.
@@ -104,11 +105,11 @@ pub(super) async fn get(
     }
     let state = context.consensus.state();
     let job = state.job(&name).map_err(|error| refused(&error))?;
-    let caller_totals = context.leader.caller_totals().remove(&name).unwrap_or_default();
-    let brake = context.leader.brakes().remove(&name);
+    let shows_keys = sees_private_keys(&caller, name.as_str());
     let hints = context.leader.hints().await.remove(&name).unwrap_or_default();
     let measurements = context.leader.measurements(name).await;
-    Ok(job_status(context, &caller, job, &measurements, &caller_totals, brake.as_ref(), hints))
+    let sources = StateSources::read(&context.consensus, &context.leader);
+    Ok(job_status(context, &sources, job, &measurements, hints, shows_keys))
 }
 
 /// Lists all jobs.
@@ -124,23 +125,14 @@ pub(super) async fn list(
 pub(super) async fn statuses(context: &AdminContext, caller: &Caller) -> Vec<pb::JobStatus> {
     let state = context.consensus.state();
     let mut jobs = Vec::with_capacity(state.jobs.len());
-    let mut caller_totals = context.leader.caller_totals();
-    let brakes = context.leader.brakes();
     let mut measurements = context.leader.all_measurements().await;
     let mut hints = context.leader.hints().await;
+    let sources = StateSources::read(&context.consensus, &context.leader);
     for (name, job) in state.jobs.iter().filter(|(name, _)| sees(caller, name.as_str())) {
-        let caller_totals = caller_totals.remove(name).unwrap_or_default();
+        let shows_keys = sees_private_keys(caller, name.as_str());
         let measurements = measurements.remove(name).unwrap_or_default();
         let hints = hints.remove(name).unwrap_or_default();
-        jobs.push(job_status(
-            context,
-            caller,
-            job,
-            &measurements,
-            &caller_totals,
-            brakes.get(name),
-            hints,
-        ));
+        jobs.push(job_status(context, &sources, job, &measurements, hints, shows_keys));
     }
     jobs
 }

@@ -9,11 +9,9 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use mandoline_access::caller::Caller;
 use mandoline_core::balance::heat_map::{HEAT_RANGES, by_range};
-use mandoline_core::leader::hints::Hint;
-use mandoline_core::log::state::{ClusterState, CommandError, Job};
+use mandoline_core::log::state::{ClusterState, Job};
 use mandoline_core::model::load::Load;
 use mandoline_core::model::name::JobName;
-use mandoline_core::model::task::SessionId;
 use mandoline_core::proxies::pause_flags::{Pause, PausePhase};
 use mandoline_proto::assignment::job_name;
 use mandoline_proto::pb;
@@ -24,15 +22,17 @@ use tonic::{Request, Status};
 
 use crate::api::admin::cluster_status::own_alarms;
 use crate::api::admin::context::AdminContext;
-use crate::api::admin::job_page::{describe, hot_keys, ratio_as_f64, round, unserved};
-use crate::api::admin::job_status::incidents;
+use crate::api::admin::job_page::{CHANGES_SHOWN, describe, hot_keys, ratio_as_f64, unserved};
+use crate::api::admin::job_status::job_status;
 use crate::api::admin::leader_router::{AUTHORIZATION, ask_leader};
 use crate::api::admin::page_cache::RenderedPage;
-use crate::api::admin::rights::{reads, sees, sees_private_keys};
+use crate::api::admin::rights::{reads, sees, sees_caller, sees_private_keys};
 use crate::api::admin::statuses::refused;
+use crate::api::admin::task_rows::{round, task_rows};
 use crate::heat_recorder::{busiest, slice_loads};
 use crate::incidents::{IncidentKind, SessionEnd};
-use crate::leader_loop::TaskMeasurement;
+use crate::job_state::StateSources;
+use crate::leader_loop::TaskMeasurements;
 use crate::raft::{MemberStatus, RaftRole};
 use crate::task_load_history::{LoadSample, SampledLoads};
 use crate::wall_clock::wall_time;
@@ -89,7 +89,9 @@ fn readable_by(caller: &Caller, job: &str, json: &[u8]) -> Bytes {
         if let Some(rows) = page[list].as_array_mut() {
             rows.retain(|row| {
                 let text = |field: &str| row[field].as_str().unwrap_or_default();
-                sees(caller, text(job)) && reads(caller, text("document"))
+                sees(caller, text(job))
+                    && reads(caller, text("document"))
+                    && sees_caller(caller, text("caller"))
             });
         }
     }
@@ -113,44 +115,70 @@ async fn own_data(
     let mut page = cluster(context, &state).await;
     // The wait for other nodes uses no CPU time, so it is not part of the cost.
     let began = Instant::now();
-    page["jobs"] = job_lines(context, &state).await;
+    let mut measurements = context.leader.all_measurements().await;
+    let sources = StateSources::read(&context.consensus, &context.leader);
+    let by_leader = context.consensus.role().borrow().leader_term().is_some();
+    let line = |(name, job): (&JobName, &Job)| {
+        let unmeasured = TaskMeasurements::new();
+        job_line(job, measurements.get(name).unwrap_or(&unmeasured), &sources, by_leader)
+    };
+    page["jobs"] = state.jobs.iter().map(line).collect();
     if !job.is_empty() {
         let name = job_name(job)?;
-        let next = context.leader.next_round(name.clone()).await;
-        let measurements = context.leader.measurements(name.clone()).await;
-        let hints = context.leader.hints().await.remove(&name).unwrap_or_default();
-        let incidents = incidents(context, &name);
-        let gone = context.consensus.incidents().ends(&name, GONE_SHOWN, wall_time());
-        let hottest = context.leader.hottest(name.clone(), HOT_SHOWN).await.unwrap_or_default();
-        let callers = context.leader.caller_totals().get(&name).map(|totals| totals.callers);
-        let stores = context.leader.work.stores(&name);
-        let heat = heat_columns(context, &name, heat_after);
-        let mut task_loads = context.heat.task_loads_after(&name, heat_after);
-
-        // Planning and sorting may take milliseconds, and heartbeats run beside this.
-        let job_page = spawn_blocking(move || {
-            let job = state.job(&name)?;
-            let slices = slice_loads(job, next.as_deref());
-            let loads = by_range(&slices, HEAT_RANGES);
-            let mut page = describe(job, next.as_deref(), &measurements, &stores, &slices);
-            page["now"] = loads.into_iter().map(|load| round(load.units())).collect();
-            page["busiest_now"] = busiest(job, &measurements).map(ratio_as_f64).into();
-            task_loads.push(LoadSample::new(job, &measurements, wall_time().as_millis()));
-            page["task_loads"] = task_loads.iter().map(load_sample).collect();
-            page["hot"] = hot_keys(job, &hottest);
-            page["hints"] = hints.iter().map(hint).collect();
-            Ok::<_, CommandError>(page)
-        });
-        let job_page = job_page.await.map_err(|_| Status::internal("the planner panicked"))?;
-        page["job"] = job_page.map_err(|error| refused(&error))?;
-        page["job"]["heat"] = heat;
-        page["job"]["callers"] = callers.into();
-        page["job"]["gone"] = gone.iter().map(gone_task).collect();
-        page["job"]["incidents"] = incidents.iter().map(incident).collect();
+        let measurements = measurements.remove(&name).unwrap_or_default();
+        page["job"] = job_data(context, state, name, measurements, &sources, heat_after).await?;
     }
     let cost = began.elapsed();
-    let by_leader = context.consensus.role().borrow().leader_term().is_some();
     Ok(RenderedPage { json: page.to_string().into(), by_leader, cost })
+}
+
+/// Returns the data of one job. It rests on the status that the commands show too.
+async fn job_data(
+    context: &AdminContext,
+    state: Arc<ClusterState>,
+    name: JobName,
+    measurements: TaskMeasurements,
+    sources: &StateSources,
+    heat_after: u64,
+) -> Result<Value, Status> {
+    let job = state.job(&name).map_err(|error| refused(&error))?;
+    let next = context.leader.next_round(name.clone()).await;
+    let hints = context.leader.hints().await.remove(&name).unwrap_or_default();
+    let hottest = context.leader.hottest(name.clone(), HOT_SHOWN).await.unwrap_or_default();
+    // All callers share this data, so it names keys that wait by their hashes.
+    let status = job_status(context, sources, job, &measurements, hints, false);
+    let faults = sources.faults(job, &measurements);
+    let gone = context.consensus.incidents().ends(&name, GONE_SHOWN, wall_time());
+    let heat = heat_columns(context, &name, heat_after);
+    let mut task_loads = context.heat.task_loads_after(&name, heat_after);
+
+    // Planning and sorting may take milliseconds, and heartbeats run beside this.
+    let page = spawn_blocking(move || {
+        let job = &state.jobs[&name];
+        let tasks = task_rows(job, &status, &measurements, &faults);
+        let mut page = describe(job, next.as_deref(), &tasks);
+        // Without a leader, the stored loads would pass for present ones.
+        let is_known = !status.stale;
+        let slices = if is_known { slice_loads(job, next.as_deref()) } else { Vec::new() };
+        let now = by_range(&slices, HEAT_RANGES).into_iter().filter(|_| is_known);
+        let load: Load = measurements.values().map(|task| task.load).sum();
+        task_loads.push(LoadSample::new(job, &measurements, wall_time().as_millis()));
+
+        page["load"] = is_known.then(|| round(load.units())).into();
+        page["callers"] = is_known.then_some(status.callers).into();
+        page["now"] = now.map(|load| round(load.units())).collect();
+        page["busiest_now"] = busiest(job, &measurements).map(ratio_as_f64).into();
+        page["task_loads"] = task_loads.iter().map(load_sample).collect();
+        page["heat"] = heat;
+        page["hot"] = hot_keys(job, &hottest);
+        page["hints"] = status.hints.iter().map(hint).collect();
+        page["incidents"] = status.incidents.iter().map(incident).collect();
+        page["deploys"] = status.deploys.iter().take(CHANGES_SHOWN).map(deploy).collect();
+        page["deploys_omitted"] = status.deploys.len().saturating_sub(CHANGES_SHOWN).into();
+        page["gone"] = gone.iter().map(gone_task).collect();
+        page
+    });
+    page.await.map_err(|_| Status::internal("the planner panicked"))
 }
 
 /// Returns the columns of a job's heat map after the minute `heat_after`.
@@ -211,7 +239,7 @@ async fn cluster(context: &AdminContext, state: &Arc<ClusterState>) -> Value {
     for reply in join_all(check_call).await.into_iter().flatten().chain([own_alarms(context)]) {
         for alarm in reply.alarms {
             let about = (alarm.job.clone(), alarm.node, alarm.document.clone());
-            alarms.insert((alarm.name.clone(), about), alarm);
+            alarms.insert((alarm.name.clone(), about, alarm.caller.clone()), alarm);
         }
     }
 
@@ -221,6 +249,7 @@ async fn cluster(context: &AdminContext, state: &Arc<ClusterState>) -> Value {
             "job": alarm.job,
             "node": alarm.node,
             "document": alarm.document,
+            "caller": alarm.caller,
             "what": alarm.what,
             "advice": alarm.advice,
             "seconds": alarm.lasts_ms / 1_000,
@@ -236,31 +265,23 @@ async fn cluster(context: &AdminContext, state: &Arc<ClusterState>) -> Value {
     })
 }
 
-async fn job_lines(context: &AdminContext, state: &ClusterState) -> Value {
-    let is_leader = matches!(context.consensus.status().role, RaftRole::Leader { .. });
-    let mut measurements = context.leader.all_measurements().await;
-    let mut jobs = Vec::new();
-    for (name, job) in &state.jobs {
-        let measurements = measurements.remove(name).unwrap_or_default();
-        jobs.push(job_line(name, job, &measurements, is_leader));
-    }
-    jobs.into()
-}
-
 fn job_line(
-    name: &JobName,
     job: &Job,
-    measurements: &BTreeMap<SessionId, TaskMeasurement>,
+    measurements: &TaskMeasurements,
+    sources: &StateSources,
     is_leader: bool,
 ) -> Value {
+    let pb::JobState { name, why, advice } = sources.state_of(job, measurements).into();
     let load: Load = measurements.values().map(|task| task.load).sum();
     json!({
-        "name": name.as_str(),
+        "name": job.spec.name.as_str(),
         "exclusive": job.assignment.is_exclusive(),
-        "tasks": job.assignment.tasks.len(),
+        "state": { "name": name, "why": why, "advice": advice },
+        "tasks": job.assignment.task_count(),
         "slices": job.assignment.slices.count(),
-        "unserved": unserved(job),
         "load": is_leader.then(|| round(load.units())),
+        // The page of 0.1.1 reads these.
+        "unserved": unserved(job),
         "moves": job.churn.moves,
         "frozen": job.frozen,
     })
@@ -277,8 +298,18 @@ fn pause(pause: &Pause) -> Value {
     })
 }
 
-fn hint(hint: &Hint) -> Value {
-    json!({ "name": hint.kind.to_string(), "what": hint.what, "advice": hint.advice })
+fn hint(hint: &pb::Hint) -> Value {
+    json!({ "name": hint.name, "what": hint.what, "advice": hint.advice })
+}
+
+fn deploy(deploy: &pb::Deploy) -> Value {
+    json!({
+        "name": format!("{}: {}", deploy.task, deploy.stage.replace('_', " ")),
+        "what": deploy.what,
+        "advice": deploy.advice,
+        "seconds": deploy.before_ms.map(|before| before / 1_000),
+        "is_bad": deploy.needs_attention,
+    })
 }
 
 fn gone_task(end: &SessionEnd) -> Value {
@@ -287,5 +318,6 @@ fn gone_task(end: &SessionEnd) -> Value {
 }
 
 fn incident(incidents: &pb::Incidents) -> Value {
-    json!({ "name": incidents.name, "what": incidents.what, "advice": incidents.advice })
+    let pb::Incidents { name, what, advice, before_ms, .. } = incidents;
+    json!({ "name": name, "what": what, "advice": advice, "seconds": before_ms / 1_000 })
 }

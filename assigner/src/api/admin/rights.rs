@@ -120,6 +120,12 @@ pub(super) fn reads(caller: &Caller, document: &str) -> bool {
     document.is_empty() || caller.may(Need::Read(document))
 }
 
+/// Returns true if the caller may read data about a named caller. All callers may read data with an
+/// empty name.
+pub(super) fn sees_caller(caller: &Caller, name: &str) -> bool {
+    name.is_empty() || caller.name() == Some(name) || caller.may(Need::Admin)
+}
+
 /// Refuses a caller that may not change a job's `thing`, such as a plan. The caller gave only its
 /// id, so the refusal names the job only if the caller may read it.
 pub(super) fn require_for(caller: &Caller, need: Need<'_>, thing: &str) -> Result<(), Status> {

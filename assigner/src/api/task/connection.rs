@@ -164,8 +164,8 @@ impl SessionConnection {
             Err(error) => return self.warn(&error),
         };
         match work {
-            Some(Ok(mut work)) => {
-                if let Some(status) = work.store_status.take() {
+            Some(Ok(work)) => {
+                if let Some(status) = work.store_status.clone() {
                     let (job, session) = (self.session.job().clone(), self.session.id());
                     // The leader needs to know whether the other tasks reach the database.
                     if status.reach.is_failing() {

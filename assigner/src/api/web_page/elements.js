@@ -71,6 +71,8 @@ export class Table {
         const classes = [this.numbers[column] && "number", mark, bar !== undefined && "bar"];
         cell.className = classes.filter(Boolean).join(" ");
         if (bar !== undefined) cell.style.setProperty("--share", `${bar * 100}%`);
+        // The style sheet cuts long keys.
+        if (mark === "key") cell.title = printable(text);
         if (!href) {
           setText(cell, text);
           return;
@@ -91,7 +93,7 @@ const minutes = new Intl.DateTimeFormat("en-GB", { hour: "2-digit", minute: "2-d
 export const number = (value) => digits.format(value);
 
 /** @param {number} share */
-export const percent = (share) => `${number(share * 100)} %`;
+export const percent = (share) => (share > 0 && share < 0.0005 ? "< 0.1 %" : `${number(share * 100)} %`);
 
 /** Only the leader knows loads.
  * @param {number | null} value
@@ -111,6 +113,15 @@ export function length(seconds) {
   if (seconds < 60) return `${Math.round(seconds)} s`;
   if (seconds < 3_600) return `${Math.floor(seconds / 60)} min`;
   return seconds < 86_400 ? `${Math.floor(seconds / 3_600)} h` : `${Math.floor(seconds / 86_400)} d`;
+}
+
+/** Writes a limit of time without rounding it down.
+ * @param {number} seconds
+ */
+export function exactLength(seconds) {
+  const parts = { h: Math.floor(seconds / 3_600), min: Math.floor(seconds / 60) % 60, s: seconds % 60 };
+  const texts = Object.entries(parts).flatMap(([unit, count]) => (count > 0 ? [`${count} ${unit}`] : []));
+  return texts.join(" ") || "0 s";
 }
 
 /** Creates a section with a heading.

@@ -39,14 +39,14 @@ export class JobHistory {
    */
   update(job, minute) {
     this.heat.update(job.heat, job.now, minute);
-    setText(this.most, `${number(this.heat.most)} per second`);
+    setText(this.most, `${number(this.heat.most)} per second, at the peak of a minute`);
     const since = this.heat.recordedSince();
     this.gap.hidden = since === null;
     if (since !== null) setText(this.since, `no data before ${minuteText(since)}: the job or the leader is new`);
 
     const ratios = this.#busiestByMinute;
     for (const [at, , ratio] of job.heat) if (ratio) ratios.set(at, ratio);
-    if (job.busiest_now) ratios.set(minute, job.busiest_now);
+    if (job.busiest_now) ratios.set(minute, Math.max(job.busiest_now, ratios.get(minute) ?? 0));
     for (const at of ratios.keys()) if (at < this.heat.axis.start) ratios.delete(at);
     this.busiest.hidden = ratios.size === 0;
     const most = percent(Math.max(...ratios.values(), 1));

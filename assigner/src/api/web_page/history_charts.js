@@ -76,9 +76,13 @@ export class HeatMap {
    */
   update(columns, now, minute) {
     for (const [at, loads] of columns) this.columns.set(at, loads);
-    this.columns.set(minute, now);
+    // Each cell keeps its peak. Without a leader, nothing is known of this minute.
+    const peaks = this.columns.get(minute);
+    const peak = (/** @type {number} */ load, /** @type {number} */ range) =>
+      peaks?.length === now.length ? Math.max(load, peaks[range]) : load;
+    if (now.length > 0) this.columns.set(minute, now.map(peak));
     for (const at of this.columns.keys()) if (at <= minute - MINUTES_MAX) this.columns.delete(at);
-    this.axis = timeAxis(Math.min(...this.columns.keys()), minute);
+    this.axis = timeAxis(Math.min(...this.columns.keys(), minute), minute);
     this.most = [...this.columns.values()].reduce((most, loads) => loads.reduce((a, b) => Math.max(a, b), most), 0);
     this.draw();
   }
@@ -188,7 +192,7 @@ export class HeatMap {
     const first = this.cursor.range.toString(16).padStart(2, "0");
     const load = loads?.[Math.floor((this.cursor.range * loads.length) / 256)];
     const found =
-      load === undefined ? "no data: another node led, or the cluster is newer" : `${number(load)} per second`;
+      load === undefined ? "no data: another node led, or the cluster is newer" : `up to ${number(load)} per second`;
     this.output.textContent = `${minuteText(this.cursor.minute)}, keys whose hash begins with ${first}: ${found}`;
     this.draw();
   }

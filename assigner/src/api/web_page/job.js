@@ -17,7 +17,9 @@ export class JobView {
   constructor(name) {
     this.name = name;
     this.facts = element("dl", { class: "facts" });
+    this.state = new AdviceList("State");
     this.alarms = new AlarmList();
+    this.deploys = new AdviceList("Deploys");
     this.incidents = new AdviceList("Incidents");
     this.pauses = new PauseList();
     this.tasks = new TaskList();
@@ -28,10 +30,12 @@ export class JobView {
     this.gone = new Table("Within the last 15 minutes", ["Task", "Why", "Ago#"]);
     this.goneSection = section("Tasks that went away", { class: "wide", hidden: "" }, this.gone.element);
     this.history = new JobHistory();
-    const search = new KeySearch(name, (key, hash) => this.history.heat.mark(key, hash));
+    this.search = new KeySearch(name, (key, hash) => this.history.heat.mark(key, hash));
     this.elements = [
       element("div", { class: "heading" }, element("h1", {}, `Job ${name}`), this.facts),
+      this.state.element,
       this.alarms.element,
+      this.deploys.element,
       this.incidents.element,
       this.pauses.element,
       this.tasks.element,
@@ -40,7 +44,7 @@ export class JobView {
       this.moves.element,
       this.hints.element,
       this.goneSection,
-      search.element,
+      this.search.element,
       ...this.history.elements,
     ];
     new ResizeObserver(() => this.#draw()).observe(this.loads.canvas);
@@ -53,13 +57,19 @@ export class JobView {
     this.job = job;
     const concernsJob = (/** @type {{job?: string | null}} */ entry) => entry.job === this.name || !entry.job;
 
-    this.#updateFacts(job, data);
+    const state = jobState(data.jobs.find(({ name }) => name === this.name));
+    const { text, why, advice, mark } = state;
+    this.#updateFacts(job, state);
+    this.state.update(why ? [{ name: text, what: why, advice, is_bad: mark === "bad" }] : []);
+    const more = { name: `${job.deploys_omitted} more`, what: "`mandoline status` lists them", advice: "" };
+    this.deploys.update([...(job.deploys ?? []), ...(job.deploys_omitted ? [more] : [])]);
     this.alarms.update(data.alarms.filter(concernsJob));
     this.incidents.update(job.incidents);
     this.pauses.update(data.pauses.filter(concernsJob));
     this.tasks.update(job, data.at);
     this.loads.update(job, data.at);
-    this.hotKeys.update(job.hot, data.leader !== null);
+    this.hotKeys.update(job);
+    this.search.update(job, text);
     this.moves.update(job);
     this.hints.update(job.hints);
     const gone = job.gone;
@@ -71,13 +81,12 @@ export class JobView {
 
   /**
    * @param {Job} job
-   * @param {ClusterData} data
+   * @param {{text: string, mark: string}} state
    */
-  #updateFacts(job, data) {
-    const line = data.jobs.find(({ name }) => name === this.name);
+  #updateFacts(job, state) {
     const facts = {
-      State: line ? jobState(line).text : "unknown",
-      "Load per second": number(job.load),
+      State: state.text,
+      "Load per second": orUnknown(job.load),
       Tasks: number(job.tasks),
       Slices: number(job.slices),
       "Proxies and callers": orUnknown(job.callers),
@@ -87,6 +96,7 @@ export class JobView {
       if (fact) setText(/** @type {Element} */ (fact.lastElementChild), value);
       else this.facts.append(element("div", {}, element("dt", {}, name), element("dd", {}, value)));
     }
+    this.facts.querySelector("dd")?.setAttribute("class", state.mark);
   }
 
   #draw() {
@@ -105,29 +115,32 @@ class HotKeyList {
     this.element = section("Hot keys", {}, this.table.element, this.remark);
   }
 
-  /**
-   * @param {import("./connection.js").HotKey[]} keys
-   * @param {boolean} hasLeader
-   */
-  update(keys, hasLeader) {
+  /** @param {Job} job */
+  update(job) {
+    const keys = job.hot;
+    const loads = new Map(job.busiest.map((task) => [task.name, task.load ?? 0]));
+    /** @param {import("./connection.js").HotKey} key */
+    const isRising = ({ load, tasks }) => load > tasks.reduce((sum, task) => sum + (loads.get(task) ?? load), 0);
     this.table.element.hidden = keys.length === 0;
     this.table.update(
-      keys.map(({ key, share, load, tasks }) => [
-        { text: key, mark: "key" },
-        { text: percent(share), bar: share / (keys[0].share || 1) },
-        number(load),
-        tasks.join(", "),
+      keys.map((hot) => [
+        { text: hot.key, mark: "key" },
+        { text: percent(hot.share), bar: hot.share / (keys[0].share || 1) },
+        isRising(hot) ? `${number(hot.load)} *` : number(hot.load),
+        hot.tasks.join(", "),
       ]),
     );
     const hasHash = keys.some(({ key }) => /^@[0-9a-f]{16}$/.test(key));
     const hashes =
       "A key with @ is shown by its hash: it may be a secret, such as a cookie, or its name is not known yet.";
-    const none = hasLeader ? "No key has a notable share of the load." : "Unknown, because there is no leader.";
-    setText(this.remark, keys.length === 0 ? none : hasHash ? hashes : "");
+    const rising = "* is from the newest report, whereas the load of its task is an average that has yet to catch up.";
+    const none = job.load === null ? "Unknown, because there is no leader." : "No key has a notable share of the load.";
+    const remarks = [keys.length === 0 && none, hasHash && hashes, keys.some(isRising) && rising];
+    setText(this.remark, remarks.filter(Boolean).join(" "));
   }
 }
 
-/** A list of incidents or hints, each with what to do. It is hidden while it is empty. */
+/** A list of findings, such as incidents, each with what to do. It is hidden while it is empty. */
 class AdviceList {
   /** @param {string} title */
   constructor(title) {
@@ -139,9 +152,14 @@ class AdviceList {
   update(entries) {
     this.element.hidden = entries.length === 0;
     while (this.list.children.length > entries.length) this.list.lastElementChild?.remove();
-    for (const [index, { name, what, advice }] of entries.entries()) {
-      const item = this.list.children[index] ?? this.list.appendChild(element("li"));
-      setText(item, `${name}: ${what}. What to do: ${advice}`);
+    for (const [index, { name, what, advice, seconds, is_bad }] of entries.entries()) {
+      const item =
+        this.list.children[index] ?? this.list.appendChild(element("li", {}, element("strong"), element("span")));
+      const [heading, text] = Array.from(item.children);
+      const ago = typeof seconds === "number" ? ` (${length(seconds)} ago)` : "";
+      heading.className = is_bad ? "bad" : "";
+      setText(heading, name);
+      setText(text, `: ${what}${ago}.${advice ? ` What to do: ${advice}.` : ""}`);
     }
   }
 }

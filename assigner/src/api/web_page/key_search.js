@@ -1,7 +1,7 @@
 // The search for a key: which task has it, and why.
 
 import { ask, reason } from "./connection.js";
-import { element, length, number, section } from "./elements.js";
+import { element, number, section, time } from "./elements.js";
 import { moveTable } from "./moves.js";
 
 /**
@@ -10,8 +10,21 @@ import { moveTable } from "./moves.js";
  *   owners: {task: string, address: string, since: number}[], balancer: string | null, moves: import("./connection.js").Move[]}} Explanation
  */
 
-/** The search for a key, with the answer. */
+const dayAndTime = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeStyle: "medium" });
+/** An answer costs the leader a plan, so an unchanged job is asked only about once in a round. */
+const REFRESH_MS = 10_000;
+
+/** The search for a key, with the answer. It keeps the answer up to date. */
 export class KeySearch {
+  /** The key whose answer is shown, and when it was asked for.
+   * @type {{key: string, at: number} | null} */
+  #asked = null;
+  /** Changes whenever the answer may have changed. */
+  #version = "";
+  /** What is wrong with each task that has a fault.
+   * @type {Map<string, string | null>} */
+  #faults = new Map();
+
   /**
    * @param {string} job
    * @param {(key: string, hash: string) => void} found
@@ -25,24 +38,43 @@ export class KeySearch {
     this.element = section("Where is a key, and why?", { class: "wide" }, form, this.answer);
     form.addEventListener("submit", (event) => {
       event.preventDefault();
+      this.answer.ariaLive = "polite";
       this.#explain(this.input.value);
     });
   }
 
+  /**
+   * @param {import("./connection.js").Job} job
+   * @param {string} state
+   */
+  update(job, state) {
+    this.#faults = new Map([...job.busiest, ...job.notable].map((task) => [task.name, task.fault]));
+    const version = JSON.stringify([job.generation, state, ...this.#faults]);
+    const hasChanged = version !== this.#version;
+    this.#version = version;
+    if (!this.#asked || !(hasChanged || Date.now() - this.#asked.at > REFRESH_MS)) return;
+    // A screen reader should read out only the answers that its user has asked for.
+    this.answer.ariaLive = "off";
+    this.#explain(this.#asked.key);
+  }
+
   /** @param {string} key */
   async #explain(key) {
+    const asked = { key, at: Date.now() };
+    this.#asked = asked;
     const query = new URLSearchParams({ job: this.job, key });
     const response = await ask(`api/explain?${query}`).catch(() => null);
-    if (!response?.ok) {
-      const why = response ? await reason(response) : "this node does not answer";
-      this.answer.replaceChildren(element("p", { class: "bad" }, why));
+    /** @type {Explanation | string} */
+    const found = response ? await (response.ok ? response.json() : reason(response)) : "this node does not answer";
+    // A later question has overtaken this one.
+    if (this.#asked !== asked) return;
+    if (typeof found === "string") {
+      this.answer.replaceChildren(element("p", { class: "bad" }, found));
       return;
     }
-    /** @type {Explanation} */
-    const found = await response.json();
     const owner = found.owners.map(({ task, address, since }) => {
-      const ago = since ? `, since ${length((Date.now() - since) / 1_000)}` : "";
-      return `${task} at ${address}${ago}`;
+      const fault = this.#faults.get(task);
+      return `${task} at ${address}${since ? `, since ${dayAndTime.format(since)}` : ""}${fault ? `, but ${fault}` : ""}`;
     });
     /** @type {[string, string][]} */
     const facts = [
@@ -56,6 +88,7 @@ export class KeySearch {
     if (found.waits_for) facts.push(["Its task waits for", found.waits_for]);
     if (found.store) facts.push(["Store", found.store]);
     if (found.loss) facts.push(["Loss", found.loss]);
+    facts.push(["As of", time(asked.at)]);
     const list = facts.flatMap(([name, value]) => [element("dt", {}, name), element("dd", {}, value)]);
     const story =
       found.moves.length > 0

@@ -1,20 +1,21 @@
 // The overview: alarms, jobs, nodes and pauses.
 
-import { element, length, number, orUnknown, section, Table } from "./elements.js";
+import { element, exactLength, length, number, orUnknown, section, setText, Table } from "./elements.js";
 
 /** @typedef {import("./connection.js").ClusterData} ClusterData */
 
 /** A list with more jobs than this has a search. */
 const JOBS_WITHOUT_SEARCH = 10;
 
-/** Says whether the slices of a job have tasks. A job that never had a task is no problem.
- * @param {import("./connection.js").JobLine} job
- * @returns {{text: string, mark: string}}
+/** The states that need an operator. A job that never had a task is no problem. */
+const BAD_STATES = ["paused", "degraded", "failing", "unknown"];
+
+/** Returns the state of a job, as its assigner has judged it. A leader of 0.1.1 sends none.
+ * @param {import("./connection.js").JobLine} [job]
  */
 export function jobState(job) {
-  if (job.tasks === 0 && job.moves === 0) return { text: "no task yet", mark: "" };
-  if (job.unserved > 0) return { text: `${number(job.unserved)} slices without a task`, mark: "bad" };
-  return { text: job.frozen ? "frozen" : "served", mark: "" };
+  const { name, why, advice } = job?.state ?? { name: "unknown", why: "", advice: "" };
+  return { text: name.replaceAll("_", " "), mark: BAD_STATES.includes(name) ? "bad" : "", why, advice };
 }
 
 /** The list of alarms, also of a single job. */
@@ -57,8 +58,16 @@ export class PauseList {
   /** @param {import("./connection.js").Pause[]} pauses */
   update(pauses) {
     this.element.hidden = pauses.length === 0;
-    this.table.update(pauses.map((pause) => [pause.id, pause.scope, length(pause.seconds), pause.why]));
+    this.table.update(pauses.map((pause) => [pause.id, pause.scope, exactLength(pause.seconds), pause.why]));
   }
+}
+
+/** Explains an empty list of jobs. A caller with a name is not told whether other jobs exist.
+ * @param {string | null} caller
+ */
+function explainNoJobs(caller) {
+  if (!caller) return "The cluster has no job yet. Create one with `mandoline job apply`.";
+  return `There is no job that ${caller} may see. That needs the permission \`call JOB\` in the cluster's access file.`;
 }
 
 export class Overview {
@@ -67,6 +76,7 @@ export class Overview {
     /** @type {import("./connection.js").JobLine[]} */
     this.known = [];
     this.jobs = new Table("Jobs", ["Job", "State", "Tasks#", "Slices#", "Load per second#"]);
+    this.noJobs = element("p");
     this.wanted = element("input", { type: "search", autocomplete: "off", spellcheck: "false" });
     this.wanted.addEventListener("input", () => this.#updateJobs());
     this.search = element("label", { hidden: "" }, "Find a job", this.wanted);
@@ -75,7 +85,7 @@ export class Overview {
     this.elements = [
       element("h1", {}, "Cluster"),
       this.alarms.element,
-      element("section", { class: "wide" }, this.search, this.jobs.element),
+      element("section", { class: "wide" }, this.search, this.jobs.element, this.noJobs),
       element("section", {}, this.nodes.element),
       this.pauses.element,
     ];
@@ -85,6 +95,9 @@ export class Overview {
   update(data) {
     this.alarms.update(data.alarms);
     this.known = data.jobs;
+    this.jobs.element.hidden = data.jobs.length === 0;
+    this.noJobs.hidden = data.jobs.length > 0;
+    setText(this.noJobs, explainNoJobs(data.caller));
     this.search.hidden = data.jobs.length <= JOBS_WITHOUT_SEARCH;
     this.#updateJobs();
     this.nodes.update(

@@ -25,8 +25,13 @@ export class TaskList {
     this.table.element.setAttribute("aria-label", "The tasks and their load");
     this.omitted = element("p");
     this.bars = element("canvas", { class: "bars", role: "img", "aria-label": "Each task's load", hidden: "" });
-    this.places = new Table("The busiest tasks", ["Task", "Address", "Zone", "Revision", "Age#", "Slices#"]);
-    const places = element("details", {}, element("summary", {}, "Addresses and versions"), this.places.element);
+    this.places = new Table("The busiest tasks", ["Task", "Address", "Zone", "Revision", "Age#", "Slices#", "Store"]);
+    const places = element(
+      "details",
+      {},
+      element("summary", {}, "Addresses, versions and stores"),
+      this.places.element,
+    );
     this.element = section("Tasks", {}, this.sentence, this.table.element, this.omitted, this.bars, places);
   }
 
@@ -39,13 +44,14 @@ export class TaskList {
     const isComplete = job.tasks <= ROWS_MAX;
     const rows = isComplete ? [...job.busiest].sort((a, b) => byName(a.name, b.name)) : mostRelevant(job);
     const most = Math.max(job.curve[0] ?? 0, 1);
+    const noRatio = job.load === null ? "unknown" : "no load";
     this.table.update(
       rows.map((task) => [
         task.name,
         taskState(task),
-        task.of_mean === null ? "unknown" : { text: percent(task.of_mean), bar: task.of_mean / most },
+        task.of_mean === null ? noRatio : { text: percent(task.of_mean), bar: task.of_mean / most },
         orUnknown(task.load),
-        task.keys === undefined ? "unknown" : percent(task.keys),
+        percent(task.keys),
       ]),
     );
     this.table.element.hidden = rows.length === 0;
@@ -60,6 +66,7 @@ export class TaskList {
         task.revision ?? "",
         task.began ? length(Math.max(now - task.began, 0) / 1_000) : "unknown",
         number(task.slices),
+        task.store?.text ?? "",
       ]),
     );
   }
@@ -82,12 +89,17 @@ function mostRelevant(job) {
 /** @param {Job} job */
 function describeBalance(job) {
   if (job.tasks === 0) return "The job has no tasks.";
-  if (job.curve.length === 0) return "The load is unknown, because no leader answers.";
+  if (job.load === null) return "The load is unknown, because no leader answers.";
 
-  const busiest = job.load === 0 ? "There is no load, so keys count. The task with the most" : "The busiest task";
-  const sentences = [`${busiest} has ${percent(job.curve[0])} of the mean.`];
-  if (job.idlest) sentences.push(`${job.idlest.name} has the least, ${percent(job.idlest.of_mean ?? 0)}.`);
-  if (job.ceiling !== null) sentences.push(`A task above ${percent(job.ceiling)} gives keys away.`);
+  const sentences = [];
+  if (job.curve.length === 0) {
+    sentences.push("There is no load, so the balancer evens out the keys.");
+  } else {
+    sentences.push(`${job.busiest[0].name} is the busiest task, with ${percent(job.curve[0])} of the mean.`);
+    if (job.idlest) sentences.push(`${job.idlest.name} has the least, ${percent(job.idlest.of_mean ?? 0)}.`);
+    if (job.busiest_now === null) sentences.push("There are too few requests to judge the balance.");
+    else if (job.ceiling !== null) sentences.push(`A task above ${percent(job.ceiling)} gives keys away.`);
+  }
   if (job.hold) sentences.push(`The load is not being evened out: ${job.hold}.`);
   if (job.next_moves) {
     const reasons = job.next_reasons ? `: ${listReasons(job.next_reasons)}` : "";
@@ -96,21 +108,29 @@ function describeBalance(job) {
   return sentences.join(" ");
 }
 
-/** @param {Task} task */
+/** A problem must not hide a drain, or the task would look safe to stop.
+ * @param {Task} task
+ */
 function taskState(task) {
-  if (!task.connected) return { text: "not connected", mark: "bad" };
-  if (task.store?.is_failing) return { text: `store: ${task.store.text}`, mark: "bad" };
-  if (task.limited) return { text: task.limited, mark: "bad" };
-  if (task.avoided_by > 0) return { text: `fails for ${task.avoided_by} callers`, mark: "bad" };
-  if (task.reload) return { text: `reloading: ${task.reload} server`, mark: "changing" };
-  if (task.draining) {
-    return { text: task.slices > 0 ? `draining: ${slices(task.slices)} left` : "drained", mark: "changing" };
-  }
-  return task.store ? `serving; store: ${task.store.text}` : "serving";
+  if (task.load === null) return { text: "unknown", mark: "bad" };
+  const change = describeChange(task);
+  // A leader of 0.1.1 names no fault.
+  const problem = task.fault ?? (task.connected ? task.limited : "not connected");
+  if (problem) return { text: change ? `${change}; ${problem}` : problem, mark: "bad" };
+  if (change) return { text: change, mark: "changing" };
+  return "serving";
 }
 
-/** The load of each task over time. The leader has a sample for each minute, and an open page adds one with each
- * update. */
+/** @param {Task} task */
+function describeChange(task) {
+  if (task.drained) return "drained";
+  if (task.draining) return task.slices > 0 ? `draining: ${slices(task.slices)} left` : "draining";
+  if (typeof task.reloaded_share !== "number") return "";
+  return `reloading: ${percent(task.reloaded_share)} of its keys at the new server`;
+}
+
+/** The load of each task over time. The leader has a sample for each ten seconds, and an open page adds one with
+ * each update. */
 export class LoadHistory {
   /** The loads by task name, by time.
    * @type {Map<number, Record<string, number>>} */

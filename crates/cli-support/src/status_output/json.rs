@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::job_text;
 use crate::status_output::values::{
     Registration, caller_verdict, generation, has_too_few_requests, idlest, imbalance, job_name,
-    loses_by_drain, metrics, millionths, pause_ids, registration, seconds, slice, store,
+    job_state, loses_by_drain, metrics, millionths, pause_ids, registration, seconds, slice, store,
     total_load, units,
 };
 
@@ -47,6 +47,8 @@ pub fn job_json(job: &pb::JobStatus) -> Value {
     let churn = job.churn.unwrap_or_default();
     json!({
         "name": job_name(job),
+        "state": state_json(job),
+        "deploys": job.deploys.iter().map(deploy_json).collect::<Vec<_>>(),
         "version": job.version,
         "generation": generation(job.generation),
         "slices": job.slices,
@@ -56,7 +58,7 @@ pub fn job_json(job: &pb::JobStatus) -> Value {
         "offered": units(job.offered),
         "offered_failed": units(job.offered_failed),
         "imbalance": imbalance(job),
-        "idlest": idlest(job).map(|(task, of_mean)| json!({ "task": registration(task).info.name, "of_mean": of_mean })),
+        "idlest": idlest(job).map(|(task, of_mean)| json!({ "task": task, "of_mean": of_mean })),
         "hints": job.hints.iter().map(hint_json).collect::<Vec<_>>(),
         "incidents": job.incidents.iter().map(incidents_json).collect::<Vec<_>>(),
         "stale": job.stale,
@@ -106,6 +108,25 @@ pub fn task_json(job: &pb::JobStatus, task: &pb::TaskStatus) -> Value {
             "unsaved_keys": store.unsaved_keys,
             "problem": store.problem,
         })),
+    })
+}
+
+/// Returns the state of a job.
+pub fn state_json(job: &pb::JobStatus) -> Value {
+    let pb::JobState { name, why, advice } = job_state(job);
+    let unless_empty = |text: String| (!text.is_empty()).then_some(text);
+    json!({ "name": name, "why": unless_empty(why), "advice": unless_empty(advice) })
+}
+
+/// Returns a drain or a reload.
+pub fn deploy_json(deploy: &pb::Deploy) -> Value {
+    json!({
+        "task": deploy.task,
+        "stage": deploy.stage,
+        "what": deploy.what,
+        "advice": deploy.advice,
+        "needs_attention": deploy.needs_attention,
+        "seconds_ago": deploy.before_ms.map(|before| before / 1_000),
     })
 }
 

@@ -1,4 +1,4 @@
-//! The text above and below the tables of a status: warnings, alarms, incidents and hints.
+//! The text above and below the tables of a status: states, alarms, deploys, incidents and hints.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use mandoline_config_values::units::age;
 use mandoline_proto::pb;
 
 use crate::status_output::values::{
-    caller_verdict, job_name, loses_by_drain, pause_ids, registration, seconds, slice,
+    caller_verdict, job_name, job_state, loses_by_drain, pause_ids, registration, seconds, slice,
 };
 
 /// Returns the warning above a status that is not the leader's. Empty for a current one.
@@ -35,6 +35,36 @@ pub(super) fn paused(pauses: &[u64]) -> String {
         [] => String::new(),
         ids => format!("requests are paused: {} (`mandoline pause list`)\n\n", ids.join(", ")),
     }
+}
+
+/// Says of each job that is not served why that is so, and what to do.
+pub fn job_states(jobs: &[pb::JobStatus]) -> String {
+    let mut text = String::new();
+    // The warning above a stale status speaks for all its jobs.
+    for job in jobs.iter().filter(|job| !job.stale) {
+        let pb::JobState { name, why, advice } = job_state(job);
+        if name != "served" && !why.is_empty() {
+            let state = name.replace('_', " ");
+            text += &format!("job {}: {state}: {why}\n  {advice}\n\n", job_name(job));
+        }
+    }
+    text
+}
+
+/// Returns the drains and the recent reloads of all jobs, with advice. Empty if there are none.
+pub fn deploys(jobs: &[pb::JobStatus]) -> String {
+    let mut text = String::new();
+    for job in jobs {
+        for pb::Deploy { task, stage, what, advice, before_ms, .. } in &job.deploys {
+            let before = before_ms.map(|it| format!(", {} ago", age(Duration::from_millis(it))));
+            let before = before.unwrap_or_default();
+            text += &format!("\ndeploy {stage}: job {}: {task}: {what}{before}\n", job_name(job));
+            if !advice.is_empty() {
+                text += &format!("  {advice}\n");
+            }
+        }
+    }
+    text
 }
 
 /// Returns the problems for an operator to solve: engaged brakes, quarantines, and exclusive tasks

@@ -3,10 +3,12 @@
 use mandoline_proto::pb;
 
 use crate::job_text;
-use crate::status_output::notices::{alarms, hints, incidents, paused, stale_warning};
+use crate::status_output::notices::{
+    alarms, deploys, hints, incidents, job_states, paused, stale_warning,
+};
 use crate::status_output::values::{
-    Registration, generation, has_too_few_requests, idlest, imbalance, job_name, metrics,
-    registration, store, total_load, units,
+    Registration, generation, has_too_few_requests, idlest, imbalance, job_name, job_state,
+    metrics, registration, store, task_count, total_load, units,
 };
 use crate::text_table::TextTable;
 
@@ -22,11 +24,14 @@ pub fn status_table(status: &pb::StatusReply) -> String {
         status.term,
         status.applied,
         status.last_log,
-        stale_warning(status) + &paused(&status.pauses) + &alarms(&status.jobs),
+        stale_warning(status)
+            + &paused(&status.pauses)
+            + &job_states(&status.jobs)
+            + &alarms(&status.jobs),
         node_table(status),
         job_table(&status.jobs),
         task_table(&status.jobs),
-        incidents(&status.jobs) + &hints(&status.jobs),
+        deploys(&status.jobs) + &incidents(&status.jobs) + &hints(&status.jobs),
     )
 }
 
@@ -38,12 +43,13 @@ pub fn job_page(job: &pb::JobStatus) -> String {
         (false, pins) => format!("pins: {pins}\n\n"),
         (true, pins) => format!("frozen by an operator; pins: {pins}\n\n"),
     };
+    let jobs = std::slice::from_ref(job);
     let status = format!(
         "{}{overrides}{}\n{}{}",
-        alarms(std::slice::from_ref(job)),
-        job_table(std::slice::from_ref(job)),
+        job_states(jobs) + &alarms(jobs),
+        job_table(jobs),
         task_table([job]),
-        incidents(std::slice::from_ref(job)) + &hints(std::slice::from_ref(job)),
+        deploys(jobs) + &incidents(jobs) + &hints(jobs),
     );
     // The status is in comments, so the output can be saved, edited and applied.
     let status = status.lines().map(|line| format!("# {line}").trim_end().to_owned() + "\n");
@@ -82,7 +88,7 @@ pub fn node_table(status: &pb::StatusReply) -> TextTable {
     table
 }
 
-const JOB_COLUMNS: [&str; 11] = [
+const JOB_COLUMNS: [&str; 12] = [
     "JOB",
     "VERSION",
     "GENERATION",
@@ -94,6 +100,7 @@ const JOB_COLUMNS: [&str; 11] = [
     "MOVES",
     "MIN/MEAN",
     "IDLEST",
+    "STATE",
 ];
 
 /// Returns the table of jobs.
@@ -105,7 +112,7 @@ pub fn job_table(jobs: &[pb::JobStatus]) -> TextTable {
             job_name(job).to_owned(),
             job.version.to_string(),
             generation(job.generation),
-            job.tasks.len().to_string(),
+            task_count(job).to_string(),
             job.slices.to_string(),
             unless_stale(job.stale, job.unserved.to_string()),
             format!("{:.1}", units(total_load(job))),
@@ -116,7 +123,8 @@ pub fn job_table(jobs: &[pb::JobStatus]) -> TextTable {
             },
             job.churn.unwrap_or_default().moves.to_string(),
             idlest.map_or_else(String::new, |(_, ratio)| format!("{ratio:.2}")),
-            idlest.map_or_else(String::new, |(task, _)| registration(task).info.name),
+            idlest.map_or_else(String::new, |(task, _)| task.to_owned()),
+            job_state(job).name,
         ]);
     }
     table

@@ -1,5 +1,8 @@
 //! Reads, derives and formats the single values of a status that both tables and JSON show.
 
+use std::collections::BTreeSet;
+
+use mandoline_core::balance::imbalance::{SessionLoad, loads_over_mean};
 use mandoline_core::model::closest::{closest, suggestion};
 use mandoline_core::model::load::Load;
 use mandoline_core::model::slice::Slice;
@@ -66,29 +69,44 @@ pub(super) fn caller_verdict(missing: &pb::Missing) -> Option<&'static str> {
     }
 }
 
+/// Returns the state of a job, as its assigner has judged it.
+pub fn job_state(job: &pb::JobStatus) -> pb::JobState {
+    // An assigner of 0.1.1 sends none.
+    let unknown = || pb::JobState { name: "unknown".to_owned(), ..pb::JobState::default() };
+    job.state.clone().unwrap_or_else(unknown)
+}
+
+/// Counts the tasks of a job. One that reloads has several sessions, and counts once.
+pub(super) fn task_count(job: &pb::JobStatus) -> usize {
+    sessions(job).map(|session| session.task).collect::<BTreeSet<_>>().len()
+}
+
 /// Returns the highest load of a task divided by the mean, both relative to capacity. `None` while
 /// there is no load.
 pub fn imbalance(job: &pb::JobStatus) -> Option<f64> {
-    relative_loads(job).map(|(_, ratio)| ratio).max_by(f64::total_cmp)
+    loads_over_mean(sessions(job)).into_values().max_by(f64::total_cmp)
 }
 
-/// Returns the serving task with the lowest load, and that load divided by the mean. `None` while
-/// there is no load.
-pub(super) fn idlest(job: &pb::JobStatus) -> Option<(&pb::TaskStatus, f64)> {
-    let serving = relative_loads(job).filter(|(task, _)| registration(task).phase == "serving");
+/// Returns the name of the serving task with the lowest load, and that load divided by the mean.
+/// `None` while there is no load.
+pub(super) fn idlest(job: &pb::JobStatus) -> Option<(&str, f64)> {
+    let ratios = loads_over_mean(sessions(job));
+    let serving = sessions(job).filter(|session| !session.is_draining);
+    let serving = serving.filter_map(|session| Some((session.task, *ratios.get(session.task)?)));
     serving.min_by(|(_, one), (_, other)| one.total_cmp(other))
 }
 
-/// Returns each task with its load divided by the mean, both relative to capacity. Empty while
-/// there is no load.
-fn relative_loads(job: &pb::JobStatus) -> impl Iterator<Item = (&pb::TaskStatus, f64)> {
-    let weight = |task: &pb::TaskStatus| {
-        let info = registration(task).info;
-        f64::from(if info.capacity == 0 { 1_000 } else { info.capacity })
-    };
-    let mean = total_load(job) as f64 / job.tasks.iter().map(weight).sum::<f64>();
-    let tasks = job.tasks.iter().filter(move |_| mean > 0.0);
-    tasks.map(move |task| (task, task.load as f64 / weight(task) / mean))
+fn sessions(job: &pb::JobStatus) -> impl Iterator<Item = SessionLoad<'_>> {
+    job.tasks.iter().map(|status| {
+        let task = status.task.as_ref();
+        let info = task.and_then(|task| task.info.as_ref());
+        SessionLoad {
+            task: info.map_or("", |info| &info.name),
+            load: Load::from_milli(status.load),
+            capacity: info.map(|info| info.capacity).filter(|it| *it > 0).unwrap_or(1_000),
+            is_draining: task.is_some_and(|task| task.phase() == pb::Phase::Draining),
+        }
+    })
 }
 
 /// Returns true if no task has had enough requests for its load to be significant.
