@@ -71,6 +71,11 @@ func (s *sources) call(ctx context.Context, method, address, path string, body [
 		request.Header.Set("Content-Type", "application/json")
 	}
 	if token := s.token(); token != "" {
+		if s.scheme == "http" && !isLoopback(address) {
+			if err := s.checkPlainText(ctx, address); err != nil {
+				return nil, err
+			}
+		}
 		request.Header.Set("Authorization", "Bearer "+token)
 	}
 	response, err := s.transport.RoundTrip(request)
@@ -82,6 +87,30 @@ func (s *sources) call(ctx context.Context, method, address, path string, body [
 		return nil, statusError(response)
 	}
 	return response, nil
+}
+
+// checkPlainText asks a source without the token. A program that has forgotten WithTLS would
+// otherwise send the token of a cluster with TLS over the network in plain text.
+func (s *sources) checkPlainText(ctx context.Context, address string) error {
+	request, err := http.NewRequestWithContext(ctx, http.MethodHead, "http://"+address+"/livez", nil)
+	if err != nil {
+		return err
+	}
+	response, err := s.transport.RoundTrip(request)
+	if err != nil {
+		return fmt.Errorf("unreachable: %w", err)
+	}
+	response.Body.Close()
+	// Many servers with TLS respond to plain text like this.
+	if response.StatusCode == http.StatusBadRequest {
+		return errors.New("status 400 without the token: check whether this port needs WithTLS")
+	}
+	return nil
+}
+
+func isLoopback(address string) bool {
+	host, _, _ := net.SplitHostPort(address)
+	return host == "localhost" || net.ParseIP(host).IsLoopback()
 }
 
 func isHostPort(address string) bool {

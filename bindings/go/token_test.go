@@ -3,6 +3,7 @@
 package mandoline
 
 import (
+	"errors"
 	"os"
 	"path/filepath"
 	"strings"
@@ -21,7 +22,7 @@ func TestTheTokenChangesWithItsFile(t *testing.T) {
 	const missing = "no file"
 	path := filepath.Join(t.TempDir(), "token")
 	writeToken(t, path, "\ufeff"+oldToken+"\r\n")
-	withClerk(t, oneSource, func(t *testing.T, f fixture) {
+	withClerk(t, []string{"127.0.0.1:1"}, func(t *testing.T, f fixture) {
 		call := <-f.network
 		for _, step := range []struct{ content, shown string }{
 			{oldToken + "\n" + newToken + "\n", oldToken},
@@ -44,6 +45,20 @@ func TestTheTokenChangesWithItsFile(t *testing.T) {
 		}
 		equal(t, f.log.count("token file is invalid"), 2)
 	}, WithTokenFile(path))
+}
+
+func TestAnotherHostGetsTheTokenWithoutTLSOnlyIfItSpeaksPlainText(t *testing.T) {
+	withClerk(t, oneSource, func(t *testing.T, f fixture) {
+		probe := func() *fakeCall {
+			call := <-f.network
+			equal(t, call.URL.Path+call.Header.Get("Authorization"), "/livez")
+			return call
+		}
+		probe().fail(errors.New("malformed HTTP response"))
+		probe().respond(400, "")
+		probe().respond(200, "")
+		equal(t, (<-f.network).Header.Get("Authorization"), "Bearer "+oldToken)
+	}, WithToken(oldToken))
 }
 
 func TestATokenThatCannotWorkIsRefusedAtTheStart(t *testing.T) {

@@ -72,6 +72,7 @@ final class LoadReporter {
     }
 
     private void post(String source, String report) throws IOException, InterruptedException {
+        sources.checkPlainText(source);
         var request = sources.request(source, "load")
                 .header("content-type", "application/json")
                 .POST(BodyPublishers.ofString(report))

@@ -1,6 +1,7 @@
 // The nodes that a clerk may ask, in its own random order, and the way to call them.
 package mandoline;
 
+import java.io.IOException;
 import java.net.ConnectException;
 import java.net.ProtocolException;
 import java.net.URI;
@@ -8,15 +9,23 @@ import java.net.URISyntaxException;
 import java.net.http.HttpClient;
 import java.net.http.HttpConnectTimeoutException;
 import java.net.http.HttpRequest;
+import java.net.http.HttpRequest.BodyPublishers;
+import java.net.http.HttpResponse.BodyHandlers;
 import java.nio.channels.UnresolvedAddressException;
+import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Collections;
 import java.util.List;
 import java.util.function.Supplier;
+import java.util.regex.Pattern;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.SSLException;
 
 final class Sources {
+    private static final Pattern LOOPBACK = Pattern.compile("(localhost|127(\\.\\d+){3}|\\[::1\\]):\\d+");
+    /** A source responds to a probe at once, so a longer wait would only delay the next source. */
+    private static final Duration PROBE_TIMEOUT = Duration.ofSeconds(2);
+
     final String job;
     final List<String> addresses;
     final HttpClient http;
@@ -52,6 +61,30 @@ final class Sources {
     HttpRequest.Builder request(String address, String call) {
         var request = HttpRequest.newBuilder(URI.create(scheme + "://" + address + "/api/v1/jobs/" + job + "/" + call));
         return token == null ? request : request.header("authorization", "Bearer " + token.get());
+    }
+
+    /**
+     * Asks another host without the token, before it gets the token without TLS. A program that has forgotten TLS
+     * would otherwise send the token of a cluster with TLS over the network in plain text.
+     */
+    void checkPlainText(String address) throws IOException, InterruptedException {
+        if (token == null || scheme.equals("https") || LOOPBACK.matcher(address).matches()) {
+            return;
+        }
+        var request = HttpRequest.newBuilder(URI.create("http://" + address + "/livez"))
+                .method("HEAD", BodyPublishers.noBody())
+                .timeout(PROBE_TIMEOUT)
+                .build();
+        int status;
+        try {
+            status = http.send(request, BodyHandlers.discarding()).statusCode();
+        } catch (IOException failed) {
+            throw new IOException(describe(failed), failed);
+        }
+        // Many servers with TLS respond to plain text like this.
+        if (status == 400) {
+            throw new IOException("status 400 without the token; check whether the port needs TLS");
+        }
     }
 
     /** Explains an error response. */

@@ -97,6 +97,7 @@ final class Watcher {
 
     /** Follows one source until it fails. */
     private void follow(String source) throws IOException, InterruptedException {
+        sources.checkPlainText(source);
         String call = phase == Phase.NEEDS_FULL ? "watch" : "watch?known=" + latest.get().generation;
         var request = sources.request(source, call).header("accept", "text/event-stream").build();
         try (var stream = new ResponseStream(sources.http, request, wakeUp::signal)) {

@@ -56,6 +56,29 @@ final class TokenFileTest {
         }
     }
 
+    static void anotherHostGetsTheTokenWithoutTlsOnlyIfItSpeaksPlainText() throws Exception {
+        try (var source = new ScriptedServer()) {
+            // This address leads to loopback, but a clerk takes it for another host.
+            String elsewhere = source.address().replace("127.0.0.1", "0.0.0.0");
+            try (var clerk = source.clerk().sources(elsewhere).token(OLD).build()) {
+                var call = source.next();
+                for (int status : new int[] {400, 200}) {
+                    equal("HEAD /livez", call.line());
+                    equal(false, call.head().contains(OLD));
+                    call.respond(status, "");
+                    call = source.next();
+                }
+                // On a busy machine, a probe may have timed out and come again.
+                while (call.line().equals("HEAD /livez")) {
+                    call.respond(200, "");
+                    call = source.next();
+                }
+                contains("Bearer " + OLD + "\n", call.head());
+                equal(Optional.empty(), clerk.generation());
+            }
+        }
+    }
+
     static void aFileThatCannotWorkIsRefusedAtTheStart() throws Exception {
         Path path = temporaryFile();
         for (var invalid : Map.of(
