@@ -166,7 +166,7 @@ fn restore(file: &Path, data_dir: &Path, is_forced: bool) -> Result<(), UserErro
         });
         jobs.map(|(name, _)| name.as_str()).collect::<Vec<_>>()
     };
-    let in_memory = jobs_with(TaskState::is_only_copy);
+    let in_memory = jobs_with(|state| state.is_only_copy() || state.is_sticky());
     if !in_memory.is_empty() && !is_forced {
         let jobs = in_memory.join(" and job ");
         return Err(UserError::new("the snapshot was not restored")

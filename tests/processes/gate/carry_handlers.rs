@@ -38,6 +38,18 @@ fn a_drain_warns_if_no_key_had_any_state() {
 #[test]
 fn a_restore_that_discards_carried_memory_needs_force() {
     let (scene, _a, _b) = carriers::<Server>(EXCLUSIVE);
+    check_restore_needs_force(&scene);
+}
+
+#[test]
+fn a_restore_that_moves_the_live_keys_of_a_server_without_a_hook_needs_force() {
+    let scene = Scene::start(EXCLUSIVE);
+    let mut gate = scene.start_plain_gate("a", HookMode::Missing, &[]);
+    gate.agent.event("Task is registered", &[]);
+    check_restore_needs_force(&scene);
+}
+
+fn check_restore_needs_force(scene: &Scene) {
     let dir = tempfile::tempdir().unwrap();
     let [file, data] = ["saved", "data"].map(|name| dir.path().join(name).display().to_string());
     scene.run(&format!("snapshot save {file}"));
