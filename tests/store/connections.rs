@@ -93,5 +93,5 @@ async fn a_url_with_a_dead_or_frozen_host_uses_the_next() {
 
     let server = start_postgres();
     let url = url_of(server.port()).replace('@', &format!("@{dead},{frozen},"));
-    check_stamps(&bound(&url).await).await;
+    check_stamps(&bound(&format!("{url}?standby=async")).await).await;
 }
