@@ -16,14 +16,16 @@ release_builds := carry install sweeps fuzz rules macos docs benches
 release_checks := hosts services session-apps library update-keyed released-manual week-stored week-backhaul store-history auction keys-install plans
 release_alone := kubelet gate-store-bench store-scale timings
 
-# The groups. GitHub has one job for each of the first four, whose steps share their builds.
-# `shipping` builds two more binaries, which would take a cold run beyond 70 minutes on two cores.
+# The groups. GitHub has one job for each of the first five, whose steps share their builds.
+# `integrations` and `shipping` are no part of a plain run, which they would take too close to 90
+# minutes with an empty cache on two slow cores.
 group.lint := $(first) $(linters) clippy
-group.rust := quick-tests tests processes traces simulator
-group.programs := $(with_binary) your-proxy week-linked clients history python
+group.rust := quick-tests tests processes simulator
+group.programs := $(with_binary) history
+group.integrations := your-proxy week-linked clients python traces
 group.shipping := chart update packages
 group.default := $(group.lint) $(group.rust) $(group.programs)
-group.release := $(group.shipping) $(release_builds) $(release_checks) $(release_alone)
+group.release := $(group.integrations) $(group.shipping) $(release_builds) $(release_checks) $(release_alone)
 
 all: stage-release-alone
 

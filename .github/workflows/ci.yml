@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       # The last job has the steps of `release` that are left out of a plain run only to save time.
-      matrix: {group: [lint, rust, programs, shipping, docs library benches sweeps plans released-manual]}
+      matrix: {group: [lint, rust, programs, integrations, shipping, docs library benches sweeps plans released-manual]}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     # The steps install Debian's packages, and start containers and network namespaces.
