@@ -73,6 +73,12 @@ fn check_tasks(
             .because("no leader answers, so the versions of the tasks are unknown")
             .try_this("check the assigners: mandoline cluster status"));
     }
+    // A leader of 0.1.1 passes on no task's format, and it sends no state either.
+    if status.state.is_none() {
+        return Err(refusal()
+            .because("the leader runs 0.1.1, so the versions of the tasks are unknown")
+            .try_this("update all assigners first"));
+    }
     let old_name = |task: &pb::TaskStatus| {
         let info = task.task.as_ref()?.info.as_ref()?;
         let uses_store = abilities(info).state.store() == Some(database.id());
@@ -88,7 +94,7 @@ fn check_tasks(
             "these tasks of job {job} have not reported that they can use format {NEWEST_FORMAT}: {}",
             names.join(", ")
         ))
-        .try_this("update them and the assigners. A task that has just started reports within seconds"))
+        .try_this("update them. A task that has just started reports within seconds"))
 }
 
 fn unknown_job(job: &JobName) -> UserError {

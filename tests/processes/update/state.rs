@@ -128,6 +128,10 @@ async fn update_under_writes(
     a.restart(cluster, new).await;
     b.restart(cluster, old).await;
     a.restart(cluster, new).await;
+    if let Some(url) = &store_url {
+        let refusal = text(&upgrade_store(cluster, url).stderr);
+        assert!(refusal.contains("the leader runs 0.1.1"), "{refusal}");
+    }
     restart_node(cluster, 0, new).await;
     let leader = cluster.settled(TEST_TIMEOUT).await.unwrap().index;
     raised(&cluster.nodes[leader].client.to_string(), "versions_differ");
