@@ -100,8 +100,8 @@ impl SessionEnd {
             return None;
         }
         let at = entry.origin.as_ref()?.at;
-        let has_lost_state =
-            incident == Some(IncidentKind::TaskLost) && task.info.abilities.state.is_only_copy();
+        let has_lost_state = incident == Some(IncidentKind::TaskLost)
+            && task.info.abilities.state.is_carried_without_store();
         let presumed_report = has_lost_state.then(|| {
             Arc::new(LastReport {
                 task: task.info.name.clone(),

@@ -115,7 +115,7 @@ impl WorkBoard {
             let work = ProcessWork {
                 task: task.info.name.clone(),
                 session: task.session,
-                has_only_copy: task.info.abilities.state.is_only_copy(),
+                has_only_copy: task.info.abilities.state.is_carried_without_store(),
                 is_gate: task.info.abilities.is_gate,
                 report,
                 is_final,

@@ -161,12 +161,14 @@ async fn fetch(client: &AssignerClient) -> Result<Vec<u8>, UserError> {
 fn restore(file: &Path, data_dir: &Path, is_forced: bool) -> Result<(), UserError> {
     let (content, backup) = read(file)?;
     let jobs_with = |has: fn(&TaskState) -> bool| {
+        // The tasks of an affinity job keep their keys in a restore, and have no store.
         let jobs = backup.state.jobs.iter().filter(move |(_, job)| {
-            job.assignment.tasks.values().any(|task| has(&task.info.abilities.state))
+            job.assignment.is_exclusive()
+                && job.assignment.tasks.values().any(|task| has(&task.info.abilities.state))
         });
         jobs.map(|(name, _)| name.as_str()).collect::<Vec<_>>()
     };
-    let in_memory = jobs_with(|state| state.is_only_copy() || state.is_sticky());
+    let in_memory = jobs_with(TaskState::is_only_copy);
     if !in_memory.is_empty() && !is_forced {
         let jobs = in_memory.join(" and job ");
         return Err(UserError::new("the snapshot was not restored")

@@ -74,6 +74,7 @@ pub fn routing_labels(info: &TaskInfo) -> Labels {
         (RECOVERED, abilities.has_recovered),
         (STICKY_SESSIONS, abilities.state == TaskState::Sticky(Stickiness::Sessions)),
         (STICKY_UNTIL_DRAIN, abilities.state == TaskState::Sticky(Stickiness::UntilDrain)),
+        (TRANSFERS, abilities.state == TaskState::Transferred),
         (CARRY_PLAIN, abilities.state.transport() == Some(PeerTransport::Plain)),
         (CARRY_TLS, abilities.state.transport() == Some(PeerTransport::Tls)),
         (QUARANTINE, info.exemption == Exemption::Quarantine),
@@ -136,6 +137,8 @@ fn take_state(labels: &mut Labels) -> TaskState {
         return TaskState::Sticky(Stickiness::Sessions);
     } else if take_flag(labels, STICKY_UNTIL_DRAIN) {
         return TaskState::Sticky(Stickiness::UntilDrain);
+    } else if take_flag(labels, TRANSFERS) {
+        return TaskState::Transferred;
     } else {
         return TaskState::Unmanaged;
     };
@@ -232,6 +235,7 @@ const END_STREAMS: Flag = ("mandoline-streams-on-move", "close");
 const RECOVERED: Flag = ("mandoline-health", "recovered");
 const STICKY_SESSIONS: Flag = (STICKY, "yes");
 const STICKY_UNTIL_DRAIN: Flag = (STICKY, "until-drain");
+const TRANSFERS: Flag = ("mandoline-transfers", "yes");
 const CARRY_PLAIN: Flag = (CARRY, "plain");
 const CARRY_TLS: Flag = (CARRY, "tls");
 const QUARANTINE: Flag = (NO_SPILL, "quarantine");
@@ -247,7 +251,7 @@ const STICKY: &str = "mandoline-sticky";
 const STORE: &str = "mandoline-store";
 
 /// The names that users may not set. With one of them, a task would claim an ability that it lacks.
-const RESERVED: [&str; 12] = [
+const RESERVED: [&str; 13] = [
     CARRY,
     END_STREAMS.0,
     FINISH_WITHIN,
@@ -260,6 +264,7 @@ const RESERVED: [&str; 12] = [
     SECRET,
     STICKY,
     STORE,
+    TRANSFERS.0,
 ];
 
 #[cfg(test)]
@@ -319,6 +324,7 @@ mod tests {
             "carry=plain",
             "sticky=yes",
             "sticky=until-drain",
+            "transfers=yes",
             "on-move=close",
             "reload=3",
             "health=recovered",

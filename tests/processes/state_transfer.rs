@@ -9,6 +9,7 @@ use mandoline::slicelet::{Builder, Shutdown};
 use mandoline::transfer::{HandOff, Pass, Sink, Source, State};
 use mandoline::{Slice, Slicelet};
 use mandoline_core::model::spec::{Consistency, JobSpec};
+use mandoline_proto::task_labels::abilities;
 use mandoline_tests::cluster::Cluster;
 use mandoline_tests::command::{assert_success, run, text};
 use mandoline_tests::jobs::cluster_with_job;
@@ -188,6 +189,21 @@ async fn the_new_owner_reports_state_that_it_cannot_use() {
     scene.drain();
     scene.until_shown("check", "new lost the state of");
     assert_eq!(scene.old.lost_slices(), 0);
+}
+
+#[tokio::test]
+async fn the_leader_learns_that_a_task_has_the_only_copy_unless_its_state_is_a_cache() {
+    let Scene { app, cluster, old: _old, new: _new } =
+        Scene::start(job(), Fault::None, |it| it).await;
+    let cache = Slicelet::builder("kv", "cache", "127.0.0.1:3").assigners([assigner(&cluster)]);
+    let cache = cache.cached_state(app).start().unwrap();
+    eventually("a lease", || cache.lease()).await;
+
+    let job = cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
+    let tasks = job.tasks.into_iter().filter_map(|task| task.task?.info);
+    let awaited = tasks.map(|info| (abilities(&info).state.is_only_copy(), info.name));
+    let expected = [(true, "old"), (true, "new"), (false, "cache")];
+    assert_eq!(awaited.collect::<Vec<_>>(), expected.map(|(is, name)| (is, name.to_owned())));
 }
 
 #[test]

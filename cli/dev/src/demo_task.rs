@@ -292,7 +292,7 @@ impl DemoTask {
         if let Some(watch) = watch {
             builder = builder
                 .watch_address(&watch.to_string())
-                .state(StoreTransfer::new(Arc::clone(&store)));
+                .cached_state(StoreTransfer::new(Arc::clone(&store)));
         } else {
             // The library refuses state without a port. The sample is only a cache, so it runs
             // all the same, and the callback tells the leader that a drain loses something.

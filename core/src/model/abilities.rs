@@ -44,6 +44,8 @@ pub enum TaskState {
     Unmanaged,
     /// It cannot move, so a key stays for as long as it is in use.
     Sticky(Stickiness),
+    /// The application sends it to the next owner, slice by slice, and may have the only copy.
+    Transferred,
     /// The task sends it to the next owner, and accepts the state of other tasks. Its memory has
     /// the only copy.
     Carried(PeerTransport),
@@ -60,7 +62,7 @@ impl TaskState {
     /// Returns how other tasks connect to carry state, if the task carries it.
     pub const fn transport(&self) -> Option<PeerTransport> {
         match self {
-            Self::Unmanaged | Self::Sticky(_) => None,
+            Self::Unmanaged | Self::Sticky(_) | Self::Transferred => None,
             Self::Carried(transport) | Self::Stored { transport, .. } => Some(*transport),
         }
     }
@@ -70,9 +72,14 @@ impl TaskState {
         self.transport().is_some()
     }
 
-    /// Returns true if the task carries state and has no store, so its memory has the only copy.
-    pub const fn is_only_copy(&self) -> bool {
+    /// Returns true if the task carries state, and has no store.
+    pub const fn is_carried_without_store(&self) -> bool {
         matches!(self, Self::Carried(_))
+    }
+
+    /// Returns true if only the task's memory has the state, so it is lost with the task's keys.
+    pub const fn is_only_copy(&self) -> bool {
+        matches!(self, Self::Sticky(_) | Self::Transferred | Self::Carried(_))
     }
 
     /// Returns true if keys stay while they are in use.

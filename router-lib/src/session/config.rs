@@ -85,8 +85,6 @@ impl SessionConfig {
     /// Returns true if only the application's memory has the state of its keys: carried state
     /// without a store, browser sessions, or the state of `Builder::state`.
     pub(super) fn has_only_copy(&self) -> bool {
-        self.info.abilities.state.is_only_copy()
-            || self.info.abilities.state.is_sticky()
-            || self.transfers.is_some()
+        self.info.abilities.state.is_only_copy() || self.transfers.is_some()
     }
 }

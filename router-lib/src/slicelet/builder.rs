@@ -220,8 +220,17 @@ impl Builder {
     ///
     /// This turns on [`Builder::keep_memory`], and [`Builder::finish_within`] with five minutes by
     /// default. Otherwise a failed transfer, a slow request or an outage of the assigners would
-    /// lose state in an exclusive job.
+    /// lose state in an exclusive job. For the same reason, the leader of such a job waits 30 s for
+    /// this task if it falls silent, unless the job's spec has `resume_within`.
     pub fn state(mut self, state: impl Movable) -> Self {
+        self.abilities.state = TaskState::Transferred;
+        self.cached_state(state)
+    }
+
+    /// Like [`Builder::state`], for state that is a cache or is also saved elsewhere. The leader
+    /// does not wait for this task if it falls silent, so its keys are served sooner after a crash.
+    /// The task itself protects the state in the same way.
+    pub fn cached_state(mut self, state: impl Movable) -> Self {
         self.movable = Some(Arc::new(state));
         self.finish_within.get_or_insert(DEFAULT_FINISH_WITHIN);
         self.keep_memory()

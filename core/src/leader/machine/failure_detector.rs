@@ -163,9 +163,7 @@ impl FailureDetector {
 /// Returns the sessions whose memory has the only copy of their keys' state.
 fn only_copies(assignment: &Assignment) -> BTreeSet<SessionId> {
     let tasks = assignment.tasks.values();
-    let tasks = tasks.filter(|task| {
-        task.info.abilities.state.is_only_copy() || task.info.abilities.state.is_sticky()
-    });
+    let tasks = tasks.filter(|task| task.info.abilities.state.is_only_copy());
     tasks.map(|task| task.session).collect()
 }
 

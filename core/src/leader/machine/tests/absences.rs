@@ -77,6 +77,7 @@ fn only_a_task_with_the_only_copy_is_awaited_by_default() {
     for (state, resume_within, is_awaited) in [
         (TaskState::Carried(transport), None, true),
         (TaskState::Sticky(Stickiness::UntilDrain), None, true),
+        (TaskState::Transferred, None, true),
         (TaskState::Stored { transport, store: "a".to_owned() }, None, false),
         (TaskState::Unmanaged, None, false),
         (TaskState::Carried(transport), Some(Duration::ZERO), false),
