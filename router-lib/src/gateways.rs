@@ -7,7 +7,8 @@
 //! use mandoline::gateways::Gateways;
 //!
 //! let gateways = ["us=gw1.us.example:8080".parse()?, "us=gw2.us.example:8080".parse()?];
-//! let gateways = Gateways::new("eu".parse()?, gateways)?;
+//! // A tunnel joins the regions.
+//! let gateways = Gateways::insecure("eu".parse()?, gateways)?;
 //! # Ok::<_, Box<dyn std::error::Error>>(())
 //! ```
 
@@ -20,6 +21,7 @@ use std::sync::{Arc, Mutex};
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::task::{Address, SessionId, Task};
 use mandoline_distributor::clock::TokioClock;
+use mandoline_distributor::connect::is_loopback;
 use mandoline_plumbing::lock::lock;
 use tracing::{info, warn};
 
@@ -51,8 +53,20 @@ pub struct GatewayStats {
 }
 
 impl Gateways {
-    /// Takes this process's region and the gateways of other regions, in any order.
+    /// Takes this process's region and the gateways of other regions, in any order. Requests to a
+    /// gateway have no TLS, so each gateway has to be on loopback, as a local TLS proxy is.
     pub fn new(
+        home: Region,
+        gateways: impl IntoIterator<Item = Gateway>,
+    ) -> Result<Self, RegionsError> {
+        let all = Self::insecure(home, gateways)?;
+        let remote = all.0.regions.gateways().find(|gateway| !is_loopback(&gateway.address));
+        remote.map_or(Ok(all), |gateway| Err(RegionsError::PlainText(gateway)))
+    }
+
+    /// Like [`Gateways::new`], but also takes gateways on other hosts. Use it only if a tunnel or a
+    /// private network joins the regions.
+    pub fn insecure(
         home: Region,
         gateways: impl IntoIterator<Item = Gateway>,
     ) -> Result<Self, RegionsError> {

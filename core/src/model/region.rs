@@ -121,6 +121,11 @@ pub enum RegionsError {
     /// There are too many gateways.
     #[error("{0} gateways are too many: give at most {GATEWAYS_MAX}")]
     TooMany(usize),
+    /// A gateway is on another host, and requests to gateways have no TLS.
+    #[error(
+        "requests to the gateway {0} would cross the network in plain text: name a TLS proxy on loopback, or call `Gateways::insecure` if a tunnel or a private network joins the regions"
+    )]
+    PlainText(Gateway),
 }
 
 /// The route of a request.

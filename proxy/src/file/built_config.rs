@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use mandoline::gateways::{Gateway, Region};
+use mandoline::gateways::{Gateway, Gateways, Region, RegionsError};
 use mandoline::http::key::KeyFrom;
 use mandoline_config_values::text::{Text, unwrap_texts};
 use mandoline_config_values::units::{ByteSize, HumanDuration};
@@ -11,7 +11,6 @@ use mandoline_config_values::yaml_file::deserializer::Spanned;
 use mandoline_core::model::closest::closest;
 use mandoline_core::model::name::JobName;
 use mandoline_core::model::user_error::UserError;
-use mandoline_distributor::connect::is_loopback;
 use mandoline_upstream::demanded_tls::OwnCertificate;
 use mandoline_upstream::tls::UpstreamTlsFiles;
 use mandoline_upstream::transport::UpstreamTransport;
@@ -176,13 +175,13 @@ impl ProxySettings {
             (Some(region), _) => {
                 let known = (region, gateways);
                 plan::gateways(&known)?;
-                let remote = known.1.iter().find(|it| !is_loopback(&it.address));
-                match remote.filter(|_| self.args.access.insecure != Some(true)) {
-                    None => Ok(Some(known)),
-                    Some(gateway) => Err(UserError::new(format!(
+                let is_insecure = self.args.access.insecure == Some(true);
+                match Gateways::new(known.0.clone(), known.1.clone()) {
+                    Err(RegionsError::PlainText(gateway)) if !is_insecure => Err(UserError::new(format!(
                         "requests to the gateway {gateway} would cross the network in plain text"
                     ))
                     .try_this("give --insecure if a tunnel or a private network joins the regions. Otherwise name a TLS proxy on loopback, or leave the gateway out, so that requests go straight to the tasks")),
+                    _ => Ok(Some(known)),
                 }
             }
             (None, None) => Ok(None),

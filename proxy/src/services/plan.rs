@@ -124,8 +124,9 @@ impl AuthPlan {
     }
 }
 
-/// Builds the gateways from the proxy's own region to others.
+/// Builds the gateways from the proxy's own region to others. The proxy's settings have
+/// allowed those on other hosts.
 pub fn gateways((home, others): &(Region, Vec<Gateway>)) -> Result<Gateways, UserError> {
-    Gateways::new(home.clone(), others.clone())
+    Gateways::insecure(home.clone(), others.clone())
         .map_err(|error| UserError::new("these gateways cannot be used").because(error))
 }

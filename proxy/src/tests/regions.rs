@@ -121,7 +121,7 @@ async fn a_lost_link_takes_only_the_keys_beyond_it() {
         // The task in the other region would answer, but it must not be asked.
         let fixture = fixture(1, (eu.address, eu.address), |config| {
             config.services.gateways =
-                Some(Gateways::new("eu".parse().unwrap(), [gateway]).unwrap());
+                Some(Gateways::insecure("eu".parse().unwrap(), [gateway]).unwrap());
         })
         .await;
         for _ in 0..3 {

@@ -32,7 +32,16 @@ use crate::http::route::{RouteError, RouteLayer, Routing};
 
 fn gateways(home: &str, beyond: &[String]) -> Gateways {
     let beyond = beyond.iter().map(|text| text.parse().unwrap());
-    Gateways::new(home.parse().unwrap(), beyond).unwrap()
+    Gateways::insecure(home.parse().unwrap(), beyond).unwrap()
+}
+
+#[test]
+fn a_gateway_on_another_host_needs_the_word_insecure() {
+    let home = || "eu".parse().unwrap();
+    let both = || ["us=127.0.0.1:9", "us=192.0.2.1:9"].map(|text| text.parse().unwrap());
+    let refusal = Gateways::new(home(), both()).unwrap_err().to_string();
+    assert!(refusal.contains("us=192.0.2.1:9 would cross the network in plain text"), "{refusal}");
+    assert_eq!(Gateways::insecure(home(), both()).unwrap().stats().gateways.len(), 2);
 }
 
 /// Returns three tasks. `t1` is in eu with the lower half of the keys, `t2` in us with the upper
