@@ -125,7 +125,7 @@ fn a_certificate_proves_a_name_and_a_wrong_one_says_why() {
             .map(|alarm| alarm["what"].to_string())
     };
     let what = until("the alarm about the file", || alarm("access_file_invalid"));
-    assert!(what.contains("is not a permission"), "{what}");
+    assert!(what.contains("cannot be used") && !what.contains("carts"), "{what}");
     assert!(as_caller("carts", &ports[0], &freeze).status.success());
     dir.write("access.yaml", &access.replace("operate carts", "call carts"));
     until("carts to lose a right", || {

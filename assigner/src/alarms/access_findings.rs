@@ -27,9 +27,10 @@ pub(super) fn access_findings(
         findings.push(Finding { kind, about, detail: String::new(), what, advice });
     };
 
-    if let Some(problem) = file.problem() {
-        let what = format!("the access file of {me} cannot be used: {problem}");
-        let advice = "correct the file, and check it with `mandoline access check FILE`. Until then the previous file stays in use";
+    // Each caller sees this alarm, and the problem may quote the names of other callers.
+    if file.problem().is_some() {
+        let what = format!("the access file of {me} cannot be used");
+        let advice = "see the node's log or run `mandoline access check FILE`, and correct the file. Until then the previous file stays in use";
         add(AlarmKind::AccessFileInvalid, me, what, advice);
     }
     if let Some(problem) = revocation_problem {
@@ -169,7 +170,7 @@ mod tests {
         // The callers from before stay in force, so the files still agree.
         *content.lock().unwrap() = Err("no callers".to_owned());
         file.reload();
-        assert_eq!(found(ours), ["the access file of n1 cannot be used: no callers"]);
+        assert_eq!(found(ours), ["the access file of n1 cannot be used"]);
         *content.lock().unwrap() = Ok(callers("n2"));
         file.reload();
         assert_eq!(found(ours), ["n2 has a different access file from n1"]);
