@@ -437,7 +437,10 @@ async fn what_cannot_be_is_said() {
     let other = PlainServer::start("b", ANY).await;
     let url_b = format!("http://{}", other.address);
     let mut second = agent(&cluster, &["--for", &url_b, "--name", "a"]);
-    second.event("Task is not registered, and keeps trying", &[("why", "task a is running")]);
+    second.event(
+        "Task is not registered, and keeps trying",
+        &[("why", "task a is still registered")],
+    );
 
     // The health check never succeeds.
     let args = ["--for", &url_b, "--health", "/livez", "--healthy-within", "500ms"];

@@ -132,7 +132,10 @@ async fn the_pods_of_a_service_are_tasks() {
     let before = owners();
     assert!(before.values().all(|owner| owner != "kv-0"), "{before:?}");
     let mut next = kubernetes.agent(&cluster, "default/kv", &health);
-    next.event("Task is not registered", &[("why", "task kv-1 is running at 192.0.2.2:9000")]);
+    next.event(
+        "Task is not registered",
+        &[("why", "task kv-1 is still registered at 192.0.2.2:9000")],
+    );
     agent.signal(Signal::TERM);
     assert_eq!(agent.ended(), Some(0), "{}", agent.stderr());
     next.event("Task is registered", &[("task", "kv-1")]);

@@ -74,7 +74,7 @@ pub enum CommandError {
     Task(#[from] TaskInfoError),
     /// Another process is registered under this name.
     #[error(
-        "task {name} is running at {address} as {session}: stop it, wait until it counts as lost, or choose another name"
+        "task {name} is still registered at {address} as {session}: if that process has died, the name is free once the leader counts the task as lost. Otherwise stop the process, or choose another name"
     )]
     NameTaken {
         /// The name.

@@ -396,7 +396,7 @@ fn an_owner_that_lapsed_speaks_for_itself_and_nobody_else_does() {
     let old = scene.session("a");
     let other_process = Command::Register { job: kv(), info: info("a", 1, 1), stopped: Some(old) };
     let refused = scene.apply(other_process);
-    assert!(refused.contains("task a is running at h:97 as s1"), "{refused}");
+    assert!(refused.contains("task a is still registered at h:97 as s1"), "{refused}");
     // The owner's own process can declare this, and begins without slices.
     assert_eq!(scene.act("again a"), "- #5");
     assert_ne!(scene.session("a"), old);
