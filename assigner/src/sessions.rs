@@ -23,6 +23,8 @@ type SessionTable = BTreeMap<(JobName, SessionId), Arc<ConnectionSignals>>;
 pub struct ConnectionSignals {
     /// The node that relays the connection.
     pub relay: Option<NodeId>,
+    /// The version of Mandoline in the task, or empty.
+    version: String,
     /// Cancelled when another connection takes the session.
     pub replaced: CancellationToken,
     /// Notified when the task needs a message: its last slice is gone, the spec of its job has
@@ -57,9 +59,13 @@ impl Sessions {
         job: &JobName,
         session: SessionId,
         relay: Option<NodeId>,
+        version: &str,
     ) -> SessionAttachment {
         let key = (job.clone(), session);
-        let signals = Arc::new(ConnectionSignals { relay, ..ConnectionSignals::default() });
+        // Terminals show this text.
+        let version = version.chars().filter(char::is_ascii_graphic).take(VERSION_MAX).collect();
+        let signals =
+            Arc::new(ConnectionSignals { relay, version, ..ConnectionSignals::default() });
         if let Some(before) = self.lock().insert(key.clone(), Arc::clone(&signals)) {
             before.replaced.cancel();
         }
@@ -86,6 +92,11 @@ impl Sessions {
     pub fn refresh_job(&self, job: &JobName) {
         let all = (job.clone(), SessionId(0))..=(job.clone(), SessionId(u64::MAX));
         self.lock().range(all).for_each(|(_, signals)| signals.refresh.notify_one());
+    }
+
+    /// Returns the version of Mandoline in a session's task, if the task is connected to this node.
+    pub fn version(&self, job: &JobName, session: SessionId) -> Option<String> {
+        self.lock().get(&(job.clone(), session)).map(|signals| signals.version.clone())
     }
 
     /// Returns the sessions that other nodes relay, each with its relay.
@@ -137,6 +148,9 @@ impl Drop for SessionAttachment {
     }
 }
 
+/// Enough characters for a version with a suffix.
+const VERSION_MAX: usize = 40;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -145,8 +159,9 @@ mod tests {
     fn a_second_connection_replaces_the_first() {
         let sessions = Sessions::default();
         let job = "kv".parse().unwrap();
-        let first = sessions.attach(&job, SessionId(1), None);
-        let second = sessions.attach(&job, SessionId(1), None);
+        let first = sessions.attach(&job, SessionId(1), None, "");
+        let second = sessions.attach(&job, SessionId(1), None, "0.2.0\n");
+        assert_eq!(sessions.version(&job, SessionId(1)).as_deref(), Some("0.2.0"));
         assert!(first.signals.replaced.is_cancelled() && !second.signals.replaced.is_cancelled());
         first.detach(|| panic!("the session is the second's"));
         assert_eq!(sessions.count(), 1);

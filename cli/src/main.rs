@@ -72,7 +72,7 @@ enum CliCommand {
     /// its busiest and least busy task, divided by the mean load of the tasks that do not drain.
     /// KEYS% is a task's share of all keys. LATENCY is the median time of the task's recent
     /// responses, and FAILED% is the share of them that failed. A job's generation is the version
-    /// of its assignment.
+    /// of its assignment. MANDOLINE appears while a task runs another version than this command.
     ///
     /// Example: mandoline status --json | jq '.jobs[].generation'
     Status(AdminArgs),

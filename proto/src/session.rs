@@ -40,6 +40,8 @@ pub struct ReceivedOpening {
     pub shown: Option<SecretDigest>,
     /// Whether the task understands the reply `callers`.
     pub takes_callers: bool,
+    /// The version of Mandoline in the task, as it was sent.
+    pub version: String,
 }
 
 /// Writes the first message of a stream.
@@ -50,6 +52,7 @@ pub fn opening_message(opening: &Opening, secret: &TaskSecret) -> pb::SessionReq
     let secret = Bytes::copy_from_slice(secret.expose());
     // Assigners send the reply `callers` only to tasks that say that they understand it.
     let takes_callers = true;
+    let version = env!("CARGO_PKG_VERSION").to_owned();
 
     let request = match opening.request {
         OpeningRequest::Register { ref info, stopped, has_two_clusters } => {
@@ -62,6 +65,7 @@ pub fn opening_message(opening: &Opening, secret: &TaskSecret) -> pb::SessionReq
                 takes_callers,
                 has_two_clusters,
                 home_cluster,
+                version,
             })
         }
         OpeningRequest::Attach { session: SessionId(session), incarnation } => {
@@ -73,6 +77,7 @@ pub fn opening_message(opening: &Opening, secret: &TaskSecret) -> pb::SessionReq
                 secret,
                 takes_callers,
                 home_cluster,
+                version,
             })
         }
     };
@@ -98,6 +103,7 @@ fn register(message: pb::Register) -> Result<ReceivedOpening, WireError> {
         takes_callers,
         has_two_clusters,
         home_cluster,
+        version,
     } = message;
     let info = Box::new(read(need(info, "info")?, "info")?);
     let job = read(job, "job")?;
@@ -105,17 +111,25 @@ fn register(message: pb::Register) -> Result<ReceivedOpening, WireError> {
     let request = OpeningRequest::Register { info, stopped, has_two_clusters };
     let home_cluster = (home_cluster != 0).then_some(home_cluster);
     let opening = Opening { job, known: known.map(Generation::from), home_cluster, request };
-    Ok(ReceivedOpening { opening, shown: shown_digest(&secret), takes_callers })
+    Ok(ReceivedOpening { opening, shown: shown_digest(&secret), takes_callers, version })
 }
 
 fn attach(message: pb::Attach) -> Result<ReceivedOpening, WireError> {
-    let pb::Attach { job, session, known, incarnation, secret, takes_callers, home_cluster } =
-        message;
+    let pb::Attach {
+        job,
+        session,
+        known,
+        incarnation,
+        secret,
+        takes_callers,
+        home_cluster,
+        version,
+    } = message;
     let job = read(job, "job")?;
     let request = OpeningRequest::Attach { session: read(session, "session")?, incarnation };
     let home_cluster = (home_cluster != 0).then_some(home_cluster);
     let opening = Opening { job, known: known.map(Generation::from), home_cluster, request };
-    Ok(ReceivedOpening { opening, shown: shown_digest(&secret), takes_callers })
+    Ok(ReceivedOpening { opening, shown: shown_digest(&secret), takes_callers, version })
 }
 
 impl From<TaskMessage> for pb::SessionRequest {

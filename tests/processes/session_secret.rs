@@ -95,10 +95,8 @@ fn ways(task: &pb::Task, secret: &[u8]) -> [Request; 3] {
         job: job.clone(),
         session: task.session,
         incarnation: info.incarnation,
-        known: None,
         secret: secret.clone(),
-        takes_callers: false,
-        home_cluster: 0,
+        ..Default::default()
     };
     let register = |stopped| {
         let job = job.clone();

@@ -199,7 +199,7 @@ async fn the_leader_learns_that_a_task_has_the_only_copy_unless_its_state_is_a_c
     let cache = cache.cached_state(app).start().unwrap();
     eventually("a lease", || cache.lease()).await;
 
-    let job = cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
+    let job = cluster.served("kv", 3, TEST_TIMEOUT).await.unwrap();
     let tasks = job.tasks.into_iter().filter_map(|task| task.task?.info);
     let awaited = tasks.map(|info| (abilities(&info).state.is_only_copy(), info.name));
     let expected = [(true, "old"), (true, "new"), (false, "cache")];

@@ -117,11 +117,11 @@ impl TaskService {
         let Some(term) = role.borrow().leader_term() else {
             return Err(redirect(&role.borrow()));
         };
-        let ReceivedOpening { opening, shown, .. } = first;
+        let ReceivedOpening { opening, shown, version, .. } = first;
         let admission = Admission::new(opening, shown, context.consensus.node_id(), relay);
         let (session, known) = context.admit(admission, caller).await?;
         let context = Arc::clone(context);
-        Ok(SessionConnection::open(context, term, role, session, known)?)
+        Ok(SessionConnection::open(context, term, role, session, known, &version)?)
     }
 
     /// Hands a caller's load report to the leader, or names the leader.

@@ -91,6 +91,7 @@ pub struct LeaderHandle {
     stats: Arc<JobStats>,
     /// The reports of the tasks' work. The loop does not read them.
     pub(crate) work: WorkBoard,
+    pub(crate) sessions: Sessions,
 }
 
 impl LeaderHandle {
@@ -106,7 +107,7 @@ impl LeaderHandle {
         let leader_loop = LeaderLoop {
             role: consensus.role(),
             consensus,
-            sessions,
+            sessions: sessions.clone(),
             changes,
             requests: queue,
             clock: TokioClock::start(),
@@ -115,7 +116,7 @@ impl LeaderHandle {
             work: work.clone(),
             leading: None,
         };
-        (Self { requests, stats, work }, leader_loop)
+        (Self { requests, stats, work, sessions }, leader_loop)
     }
 
     /// Sends an event to the loop, and waits while its queue is full.

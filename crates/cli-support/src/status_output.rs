@@ -42,6 +42,7 @@ mod tests {
             load,
             connected: true,
             key_share: Some(0.5),
+            mandoline_version: env!("CARGO_PKG_VERSION").to_owned(),
             ..Default::default()
         }
     }
@@ -160,6 +161,20 @@ b     kv   s2       127.0.0.1:9002  serving  yes             2   1.0   50.0
         assert_eq!(job["tasks"][0]["metrics"], json!({ "memory": 2.5 }));
         assert_eq!(job["idlest"], json!({ "task": "b", "of_mean": 0.5 }));
         assert_eq!(job["hints"][0]["hint"], "key_too_hot");
+    }
+
+    #[test]
+    fn versions_are_shown_while_a_task_has_another() {
+        let mut status = status();
+        status.jobs[0].tasks[1].mandoline_version.clear();
+        let text = status_table(&status);
+        let ours = env!("CARGO_PKG_VERSION");
+        for part in ["KEYS%  MANDOLINE\n", &format!("50.0  {ours}\n"), "50.0  unknown\n"] {
+            assert!(text.contains(part), "{text}");
+        }
+        let tasks = &status_json(&status)["jobs"][0]["tasks"];
+        assert_eq!(tasks[0]["mandoline_version"], ours);
+        assert_eq!(tasks[1]["mandoline_version"], Value::Null);
     }
 
     #[test]

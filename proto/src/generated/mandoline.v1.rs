@@ -708,6 +708,9 @@ pub struct Register {
     /// it those keys. Another cluster refuses the task, unless it was restored since. Otherwise 0.
     #[prost(uint64, tag = "8")]
     pub home_cluster: u64,
+    /// The version of Mandoline in the task. The leader keeps 40 printable characters. 0.1.1 sends none.
+    #[prost(string, tag = "9")]
+    pub version: ::prost::alloc::string::String,
 }
 /// Resumes a session over a new connection.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -731,6 +734,9 @@ pub struct Attach {
     /// As in `Register`.
     #[prost(uint64, tag = "7")]
     pub home_cluster: u64,
+    /// As in `Register`.
+    #[prost(string, tag = "8")]
+    pub version: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Heartbeat {
@@ -4930,6 +4936,9 @@ pub struct TaskStatus {
     /// Only for a task with a store, and only if the leader answers.
     #[prost(message, optional, tag = "19")]
     pub store: ::core::option::Option<StoreReport>,
+    /// The version of Mandoline in the task, if it is connected and has named one.
+    #[prost(string, tag = "20")]
+    pub mandoline_version: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListJobsRequest {}

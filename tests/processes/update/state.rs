@@ -6,7 +6,7 @@ use std::process::Output;
 use std::sync::Arc;
 
 use mandoline_tests::cluster::{Cluster, ProxyOptions, ProxyProcess};
-use mandoline_tests::command::{command_of, text};
+use mandoline_tests::command::{command_of, run, text};
 use mandoline_tests::http::{ask, until_ready};
 use mandoline_tests::paths::{program, released_program};
 use mandoline_tests::ports::free_address;
@@ -139,6 +139,13 @@ async fn update_under_writes(
     restart_node(cluster, 2, new).await;
     b.restart(cluster, old).await;
     a.restart(cluster, new).await;
+    until("status to show which gate is old", || {
+        let status = text(&run(&["status", "--assigners", &assigners(cluster)]).stdout);
+        let shows = |task, version| {
+            status.lines().any(|line| line.starts_with(task) && line.ends_with(version))
+        };
+        (shows("a ", env!("CARGO_PKG_VERSION")) && shows("b ", "unknown")).then_some(())
+    });
     if let Some(url) = &store_url {
         let refusal = text(&upgrade_store(cluster, url).stderr);
         assert!(refusal.contains("have not reported that they can use format 2"), "{refusal}");

@@ -86,6 +86,7 @@ pub(super) fn job_status(
             moved_keys: moved.with_state,
             moved_empty_keys: moved.empty,
             store: stores.get(session).map(Into::into),
+            mandoline_version: leader.sessions.version(name, *session).unwrap_or_default(),
         }
     };
 

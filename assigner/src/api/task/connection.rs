@@ -79,12 +79,18 @@ impl SessionConnection {
         role: watch::Receiver<RaftRole>,
         session: AttachedSession,
         known: Option<Generation>,
+        version: &str,
     ) -> Result<Self, Refusal> {
         let subscription = context.hub.subscribe(session.job(), known);
         let subscription = subscription
             .map_err(|error| Refusal { code: RefusalCode::Limit, message: error.to_string() })?;
         Ok(Self {
-            attachment: context.sessions.attach(session.job(), session.id(), session.relay()),
+            attachment: context.sessions.attach(
+                session.job(),
+                session.id(),
+                session.relay(),
+                version,
+            ),
             read_deadline: Instant::now() + context.read_timeout,
             context,
             term,

@@ -88,6 +88,7 @@ pub fn task_json(job: &pb::JobStatus, task: &pb::TaskStatus) -> Value {
         "labels": info.labels,
         "capacity": f64::from(info.capacity) / 1_000.0,
         "revision": info.revision,
+        "mandoline_version": (!task.mandoline_version.is_empty()).then_some(&task.mandoline_version),
         "phase": phase,
         "slices": task.slices,
         "key_share": task.key_share,

@@ -131,7 +131,7 @@ pub fn job_table(jobs: &[pb::JobStatus]) -> TextTable {
 }
 
 /// Returns the table of tasks. It has columns for metrics, responses and the store if any task has
-/// some.
+/// some, and one for versions if a task runs another Mandoline than this program.
 pub fn task_table<'a>(jobs: impl IntoIterator<Item = &'a pb::JobStatus>) -> TextTable {
     let tasks: Vec<_> =
         jobs.into_iter().flat_map(|job| job.tasks.iter().map(move |task| (job, task))).collect();
@@ -148,6 +148,11 @@ pub fn task_table<'a>(jobs: impl IntoIterator<Item = &'a pb::JobStatus>) -> Text
     let has_stores = tasks.iter().any(|(_, task)| task.store.is_some());
     if has_stores {
         heading.push("STORE");
+    }
+    let has_other_versions = (tasks.iter())
+        .any(|(_, task)| task.connected && task.mandoline_version != env!("CARGO_PKG_VERSION"));
+    if has_other_versions {
+        heading.push("MANDOLINE");
     }
 
     let mut table = TextTable::new(&heading);
@@ -180,6 +185,10 @@ pub fn task_table<'a>(jobs: impl IntoIterator<Item = &'a pb::JobStatus>) -> Text
         }
         if has_stores {
             cells.push(store(task).map_or_else(|| "none".to_owned(), |store| store.summary()));
+        }
+        if has_other_versions {
+            let version = Some(task.mandoline_version.as_str()).filter(|it| !it.is_empty());
+            cells.push(version.unwrap_or("unknown").to_owned());
         }
         table.row(cells);
     }
