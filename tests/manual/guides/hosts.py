@@ -24,6 +24,7 @@ TESTS = [
 ]
 
 OTHERS = [
+    Other("docs/installation.md", "useradd", "tests/systemd/run"),
     Other(HOSTS, "# service.yaml", "tests/systemd/cluster"),
     *(Other(HOSTS, words, "tests/systemd/hosts") for words in ["yaml 10.0.0.1", "scp -r", "curl", "haproxy.cfg"]),
     *(
